@@ -167,7 +167,7 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
         // judge will report it.
         eprintln!("after healing: {error:#}");
     }
-    recorder.healed();
+    recorder.record_healed();
     drop(ballast);
 
     wait_for_recovery(options.workload, phases.recovery, &recorder).await;
@@ -179,7 +179,7 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
         cluster.violation(0, &format!("failed the last reads, perhaps with others: {error:#}"));
     }
     for member in 0..cluster.len() {
-        // This records a violation if the member has ended by itself.
+        // `ended` records a violation if the member has ended by itself.
         cluster.ended(member);
     }
     recorder.finish()
@@ -204,7 +204,7 @@ fn start_helpers(cluster: &Cluster, needs: Needs, recorder: &Arc<Recorder>, seed
     Some(Task::spawn(nemesis::ballast::write_steadily(cluster.addresses(), recorder.clone(), seed)))
 }
 
-/// Waits until requests succeed again after healing, and until watchers get events if the workload is about them.
+/// Waits until requests succeed again after healing, and until watchers get events if the workload tests watches.
 async fn wait_for_recovery(workload: Workload, seconds: u64, recorder: &Recorder) {
     let successes_wanted = recorder.successes() + workload.ok_per_second();
     let deliveries_before = recorder.watchers.deliveries();

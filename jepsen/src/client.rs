@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 /// How long a request may take. etcd's robustness tests use the same time.
 pub const TIMEOUT: Duration = Duration::from_millis(200);
 
-/// After so many timeouts in a row, the client connects again. Over a cut link, a connection may never end by itself.
+/// After this many timeouts in a row, the client connects again. Over a cut link, a connection may never end by itself.
 const TIMEOUTS_BEFORE_RECONNECT: u32 = 5;
 
 /// The thread numbers that identify clients in a history. Clients that run at the same time need different numbers.

@@ -15,7 +15,7 @@ pub const SECONDS_MAX: u64 = 3_600;
 pub const DAMAGED_BYTES_MAX: u64 = 1 << 30;
 
 /// The number of cells of the matrix that continuous integration runs for each commit.
-pub const ROTATING_CELLS: usize = 2;
+pub const CELLS_PER_COMMIT: usize = 2;
 
 /// Milliseconds between two operations of a client.
 pub const PAUSE_MS_MAX: u64 = 10_000;
@@ -36,14 +36,14 @@ pub const CONTROL_USERS_MAX: u64 = 8;
 /// node every six seconds, and some pods fail twenty seconds after their start.
 pub const SETTLE_MAX: Duration = Duration::from_secs(300);
 
-/// How long the store must be without a write before the state counts as final.
-pub const QUIET: Duration = Duration::from_secs(5);
+/// How long the store must go without a write before the state counts as final.
+pub const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// The timeout of one request, including the client's retries.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause between two tries to watch the store again.
-pub const FOLLOW_RETRY: Duration = Duration::from_millis(100);
+pub const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Findings that are kept; more are counted.
 pub const CONTROL_FINDINGS_MAX: usize = 200;
@@ -61,7 +61,7 @@ pub const REPLICAS_MAX: u64 = 40;
 pub const URGENT_USERS_MAX: usize = 2;
 
 /// A user may have one urgent pod per this many nodes, so that all other pods still fit.
-pub const NODES_PER_URGENT: u64 = 20;
+pub const NODES_PER_URGENT_POD: u64 = 20;
 
 /// Nodes that are cordoned at once.
 pub const CORDONED_MAX: usize = 6;
@@ -70,7 +70,7 @@ pub const CORDONED_MAX: usize = 6;
 pub const NODES_PER_DELETION: u64 = 20;
 
 /// For a verdict, the faults must have had an effect once per this many seconds, on average.
-pub const SECONDS_PER_EFFECT: u64 = 15;
+pub const SECONDS_PER_EFFECT_MAX: u64 = 15;
 
 /// For a verdict, the store must have created this many revisions per second, on average.
 pub const REVISIONS_PER_SECOND_MIN: u64 = 5;

@@ -1,7 +1,7 @@
 //! Many cells, one after the other: a campaign that can be resumed, and the few cells of one commit.
 
 use crate::cell::{self, CellOptions};
-use crate::limits::ROTATING_CELLS;
+use crate::limits::CELLS_PER_COMMIT;
 use crate::nemesis::Nemesis;
 use crate::report;
 use crate::run_files::{RESULTS, read_map};
@@ -104,7 +104,7 @@ pub fn of_commit(commit: &str, kind: Kind) -> Vec<Cell> {
     let mut candidates = all(kind);
 
     let mut cells = Vec::new();
-    while cells.len() < ROTATING_CELLS && !candidates.is_empty() {
+    while cells.len() < CELLS_PER_COMMIT && !candidates.is_empty() {
         let chosen = *rng.pick(&candidates);
         candidates.retain(|cell| cell.workload != chosen.workload && cell.nemesis != chosen.nemesis);
         cells.push(chosen);
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn each_commit_has_its_own_cells() {
         let cells = of_commit("9f8de40", Kind::Mechi);
-        assert_eq!(cells.len(), ROTATING_CELLS);
+        assert_eq!(cells.len(), CELLS_PER_COMMIT);
         assert_eq!(cells, of_commit("9f8de40", Kind::Mechi));
         assert_ne!(cells, of_commit("9f8de41", Kind::Mechi));
         let touched: BTreeSet<Cell> = (0..300).flat_map(|n| of_commit(&format!("{n:x}"), Kind::Mechi)).collect();

@@ -21,7 +21,7 @@ pub(super) enum Outcome {
 
 impl Outcome {
     /// The object in the response, if the request succeeded.
-    pub(super) fn done(self) -> Option<Value> {
+    pub(super) fn into_object(self) -> Option<Value> {
         match self {
             Self::Done(object) => Some(object),
             Self::Refused(_) | Self::Unknown => None,
@@ -41,14 +41,18 @@ pub(super) struct RequestCounts {
 pub(super) struct Api {
     /// The kubeconfig of each API server.
     kubeconfigs: Vec<Value>,
-    turn: AtomicUsize,
+    next_server: AtomicUsize,
     counts: Mutex<RequestCounts>,
 }
 
 impl Api {
     pub(super) fn new(kubeconfigs: &[PathBuf]) -> Result<Self> {
         let kubeconfigs = kubeconfigs.iter().map(|path| read_json(path)).collect::<Result<_>>();
-        Ok(Self { kubeconfigs: kubeconfigs.context("read a kubeconfig")?, turn: 0.into(), counts: Mutex::default() })
+        Ok(Self {
+            kubeconfigs: kubeconfigs.context("read a kubeconfig")?,
+            next_server: 0.into(),
+            counts: Mutex::default(),
+        })
     }
 
     pub(super) fn counts(&self) -> RequestCounts {
@@ -76,7 +80,7 @@ impl Api {
     }
 
     async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Outcome {
-        let kubeconfig = &self.kubeconfigs[self.turn.fetch_add(1, Ordering::Relaxed) % self.kubeconfigs.len()];
+        let kubeconfig = &self.kubeconfigs[self.next_server.fetch_add(1, Ordering::Relaxed) % self.kubeconfigs.len()];
         let cluster = &kubeconfig["clusters"][0]["cluster"];
         let url = format!("{}{path}", cluster.text("server"));
         let target = Target {

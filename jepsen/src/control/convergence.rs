@@ -8,7 +8,7 @@ use super::api::Api;
 use super::plane::COMPONENTS;
 use super::recorder::Recorder;
 use super::users::{self, GIANT};
-use crate::limits::{QUIET, SETTLE_MAX};
+use crate::limits::{QUIET_PERIOD, SETTLE_MAX};
 use mechi_controller::cache::{Cache, Object};
 use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::types::meta::ObjectMeta;
@@ -21,14 +21,15 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits until the desired state is reached and has lasted for [`QUIET`]. Returns the time at which it was reached.
+/// Waits until the desired state is reached and has lasted for [`QUIET_PERIOD`]. Returns the time at which it was
+/// reached.
 ///
 /// # Errors
 ///
 /// After [`SETTLE_MAX`], returns the differences that remain.
 pub(super) async fn wait(api: &Api, recorder: &Recorder) -> Result<Instant, Vec<String>> {
     let deadline = Instant::now() + SETTLE_MAX;
-    let mut last_work = recorder.last_work();
+    let mut last_work_revision = recorder.last_work_revision();
     let mut quiet_since = Instant::now();
 
     loop {
@@ -36,12 +37,12 @@ pub(super) async fn wait(api: &Api, recorder: &Recorder) -> Result<Instant, Vec<
         // pause one.
         users::remove_obstacles(api, recorder).await;
 
-        let work = recorder.last_work();
-        if work != last_work {
-            last_work = work;
+        let revision = recorder.last_work_revision();
+        if revision != last_work_revision {
+            last_work_revision = revision;
             quiet_since = Instant::now();
         }
-        if quiet_since.elapsed() >= QUIET && recorder.with_cache(differences).is_empty() {
+        if quiet_since.elapsed() >= QUIET_PERIOD && recorder.with_cache(differences).is_empty() {
             return Ok(quiet_since);
         }
 
@@ -49,8 +50,9 @@ pub(super) async fn wait(api: &Api, recorder: &Recorder) -> Result<Instant, Vec<
             let mut remaining = recorder.with_cache(differences);
             if remaining.is_empty() {
                 let age = quiet_since.elapsed();
-                remaining
-                    .push(format!("the store is still written to: the last revision, {last_work}, is {age:?} old"));
+                remaining.push(format!(
+                    "the store is still written to: the last revision, {last_work_revision}, is {age:?} old"
+                ));
             }
             return Err(remaining);
         }

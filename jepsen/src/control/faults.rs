@@ -228,27 +228,27 @@ impl<'a> Series<'a> {
     async fn partition(&mut self) {
         let Targets { cluster, plane, trace, .. } = self.targets;
         let leader = cluster.leader_now().await;
-        let Partition { shape, links, hidden_from_clients: hidden, .. } =
+        let Partition { shape, links, cut_off_from_clients: cut_off, .. } =
             Partition::draw(&mut self.rng, cluster.len(), leader);
-        trace.fault(PARTITION, &format!("{shape}: {links:?}, clients of {hidden:?}"));
+        trace.fault(PARTITION, &format!("{shape}: {links:?}, clients of {cut_off:?}"));
 
         let held_up = || cluster.held_up() + plane.processes().iter().map(Process::held_up).sum::<u64>();
         let held_up_before = held_up();
         for &(from, to) in &links {
             cluster.cut(from, to);
         }
-        for &member in &hidden {
+        for &member in &cut_off {
             cluster.client_link(member, |link| link.is_cut = true);
         }
         for process in plane.processes() {
-            process.set_cut(&hidden, true);
+            process.set_cut(&cut_off, true);
         }
 
         self.sleep(500..6_000).await;
 
         cluster.heal();
         for process in plane.processes() {
-            process.set_cut(&hidden, false);
+            process.set_cut(&cut_off, false);
         }
         if held_up() > held_up_before {
             trace.effect(PARTITION, "data was held up");

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::io::BufRead;
 use std::path::Path;
 
-/// A finding names so many items of a list, and counts the others.
+/// The number of items that a finding lists. It only counts the rest.
 const ITEMS_SHOWN: usize = 10;
 
 /// The pods that have a running container according to the store, under the names that the journal uses.
@@ -25,7 +25,7 @@ pub(super) fn running_pods(cache: &Cache) -> BTreeSet<String> {
 /// S10: each container ran in one place, once, and the nodes run exactly the pods that the store says they do.
 ///
 /// Returns the number of lines in the journal.
-pub(super) fn check_journal(dir: &Path, running_by_store: &BTreeSet<String>, trace: &Trace) -> Result<u64> {
+pub(super) fn check_journal(dir: &Path, running_in_store: &BTreeSet<String>, trace: &Trace) -> Result<u64> {
     let mut journals = Journals::default();
     let mut nodes = BTreeSet::new();
     for text in run_files::open(&dir.join(JOURNAL))?.lines() {
@@ -38,7 +38,7 @@ pub(super) fn check_journal(dir: &Path, running_by_store: &BTreeSet<String>, tra
     }
 
     let running: BTreeSet<String> = nodes.iter().flat_map(|node| journals.runs(node)).map(str::to_owned).collect();
-    let disputed: Vec<String> = running.symmetric_difference(running_by_store).cloned().collect();
+    let disputed: Vec<String> = running.symmetric_difference(running_in_store).cloned().collect();
     if !disputed.is_empty() {
         trace.finding(format!("S10: the journals and the store differ about running pods: {}", summarize(&disputed)));
     }

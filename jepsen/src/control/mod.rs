@@ -136,7 +136,7 @@ struct Run<'a> {
     /// The task that feeds the recorder. It ends only with an error.
     recording: JoinSet<Result<()>>,
 
-    /// How often the watchers have listed the store.
+    /// How many times the watchers have listed the store.
     lists: Arc<AtomicU64>,
     counters: Counters,
     facts: Facts,
@@ -195,7 +195,7 @@ impl<'a> Run<'a> {
         let ControlOptions { nodes, seed, .. } = *self.options;
         let mut users: Vec<User<'_>> =
             (0..self.options.users).map(|number| User::new(number, &api, &recorder, nodes, seed)).collect();
-        let healed = self.run_load(&api, &mut users).await?;
+        let healed_at = self.run_load(&api, &mut users).await?;
 
         self.wait_for_recorder().await?;
         for user in &users {
@@ -205,8 +205,9 @@ impl<'a> Run<'a> {
         }
 
         // Wait only for the API servers. The convergence check covers the nodes.
-        self.wait_until_ready(0).await?;
-        self.check_convergence(&api, healed).await;
+        let nodes_wanted = 0;
+        self.wait_until_ready(nodes_wanted).await?;
+        self.check_convergence(&api, healed_at).await;
         self.facts.requests = api.counts();
         self.check_members_agree().await?;
 
@@ -274,12 +275,12 @@ impl<'a> Run<'a> {
         let users = join_all(users.iter_mut().map(|user| user.run(&is_healed)));
         let faults_and_users = async { tokio::join!(faults, users) };
 
-        let healed = tokio::select! {
-            (healed, _) = faults_and_users => healed?,
+        let healed_at = tokio::select! {
+            (healed_at, _) = faults_and_users => healed_at?,
             () = tenant::run(api, &trace, &mut namespaces) => unreachable!("the tenant never returns"),
         };
         self.facts.namespaces = namespaces;
-        Ok(healed)
+        Ok(healed_at)
     }
 
     /// Injects faults after the warm-up, and prints the progress meanwhile.
@@ -337,9 +338,9 @@ impl<'a> Run<'a> {
     }
 
     /// L1: the control plane reaches the desired state.
-    async fn check_convergence(&mut self, api: &Api, healed: Instant) {
+    async fn check_convergence(&mut self, api: &Api, healed_at: Instant) {
         match convergence::wait(api, &self.recorder).await {
-            Ok(converged) => self.facts.converged_after = Some(converged - healed),
+            Ok(converged) => self.facts.converged_after = Some(converged - healed_at),
             Err(differences) => {
                 for difference in &differences {
                     self.trace.log(&format!("left: {difference}"));

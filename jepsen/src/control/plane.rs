@@ -40,7 +40,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 const SIGTERM: i32 = 15;
 
 pub(super) struct Plane {
-    /// The replicas of the components and of the API, and last the process of the simulated nodes.
+    /// The replicas of the components and of the API, followed by the process of the simulated nodes.
     processes: Vec<Process>,
 }
 
@@ -240,7 +240,7 @@ impl Process {
         }
     }
 
-    /// How often the process's cut links have blocked traffic so far.
+    /// How many times the process's cut links have blocked traffic so far.
     pub(super) fn held_up(&self) -> u64 {
         self.proxies.iter().map(Proxy::held_up).sum()
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Counts how often schedulers have checked their own queues.
+/// Counts how many times schedulers have checked their own queues.
 pub(super) const QUEUE_AUDITS: &str = "mechi_control_queue_audits_total";
 
 /// Counts the attempts to preempt pods.

@@ -10,7 +10,7 @@
 //! - No compaction goes beyond [`Recorder::revision`], so the recorder can resume after a broken connection.
 
 use super::trace::Trace;
-use crate::limits::{FOLLOW_RETRY, SHOWN_BYTES_MAX};
+use crate::limits::{SHOWN_BYTES_MAX, WATCH_RETRY_PAUSE};
 use anyhow::{Context, Result, bail};
 use mechi_client::FROM_KEY;
 use mechi_controller::audit::watch::{History, Watcher as WatcherState};
@@ -38,7 +38,8 @@ struct State {
     /// The fencing tokens of all leaders that each component has had.
     leader_tokens: BTreeMap<String, BTreeSet<Revision>>,
     compared_responses: u64,
-    last_work: Revision,
+    /// The last revision that changed anything other than a node's Lease.
+    last_work_revision: Revision,
 }
 
 /// How much the recorder has checked.
@@ -60,7 +61,7 @@ impl Recorder {
             history: History::begin(&[], revision),
             leader_tokens: BTreeMap::new(),
             compared_responses: 0,
-            last_work: revision,
+            last_work_revision: revision,
         };
         Self { state: Mutex::new(state), revision: watch::Sender::new(revision) }
     }
@@ -80,7 +81,7 @@ impl Recorder {
             if let Error::Compacted(at) = error {
                 bail!("history is compacted at {at}, and only revisions up to {} were recorded", self.revision());
             }
-            tokio::time::sleep(FOLLOW_RETRY).await;
+            tokio::time::sleep(WATCH_RETRY_PAUSE).await;
         }
     }
 
@@ -129,8 +130,8 @@ impl Recorder {
     }
 
     /// The last recorded revision that changed anything other than a node's Lease.
-    pub(super) fn last_work(&self) -> Revision {
-        self.state().last_work
+    pub(super) fn last_work_revision(&self) -> Revision {
+        self.state().last_work_revision
     }
 
     /// Reads the objects as they are at the last recorded revision.
@@ -178,7 +179,7 @@ impl State {
     fn track_activity(&mut self, events: &[WatchEvent]) {
         for event in events {
             if !event.key().starts_with(NODE_LEASES.as_bytes()) {
-                self.last_work = event.revision();
+                self.last_work_revision = event.revision();
             }
             if let (WatchEvent::Put(kv), Some(Coord::Election(component))) = (event, Coord::parse(event.key())) {
                 self.leader_tokens.entry(component).or_default().insert(kv.created);

@@ -7,7 +7,7 @@ use super::progress::PREEMPTIONS;
 use super::recorder::Coverage;
 use super::trace::Tally;
 use crate::cell::commit;
-use crate::limits::{REVISIONS_PER_SECOND_MIN, SECONDS_PER_EFFECT};
+use crate::limits::{REVISIONS_PER_SECOND_MIN, SECONDS_PER_EFFECT_MAX};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ pub const RESULT: &str = "result.json";
 pub const PAGE: &str = "result.md";
 
 /// If the faults lasted at least this long, a run is valid only if every kind of fault had an effect.
-const EVERY_KIND_FROM: Duration = Duration::from_secs(300);
+const LONG_RUN: Duration = Duration::from_secs(300);
 
 /// The verdict on a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,11 +59,11 @@ pub(super) struct Facts {
     pub(super) namespaces: u64,
 
     pub(super) coverage: Coverage,
-    /// How often the run's watchers have listed the store.
+    /// How many times the run's watchers have listed the store.
     pub(super) lists: u64,
     /// The lines in the journal of the simulated nodes.
     pub(super) journal_lines: u64,
-    /// How often schedulers have checked their queues.
+    /// How many times schedulers have checked their queues.
     pub(super) queue_audits: u64,
     /// The control plane's counters, over all processes.
     pub(super) metrics: BTreeMap<&'static str, u64>,
@@ -107,7 +107,7 @@ impl Outcome {
 
         let seconds = facts.time_with_faults.as_secs();
         let effects = facts.faults.values().map(|tally| tally.effects).sum();
-        require("faults with an effect", effects, (seconds / SECONDS_PER_EFFECT).max(1));
+        require("faults with an effect", effects, (seconds / SECONDS_PER_EFFECT_MAX).max(1));
         require("revisions", facts.coverage.revisions, seconds * REVISIONS_PER_SECOND_MIN);
         require("changes of objects", facts.coverage.object_changes, 1);
         require("successful requests of users", facts.requests.done, seconds / 2);
@@ -116,7 +116,7 @@ impl Outcome {
         require("lines of the nodes' journal (S10)", facts.journal_lines, 1);
         require("checks of schedulers' queues (S11)", facts.queue_audits, 1);
 
-        if facts.time_with_faults >= EVERY_KIND_FROM {
+        if facts.time_with_faults >= LONG_RUN {
             require("preemption attempts (S13)", facts.metrics.get(PREEMPTIONS).copied().unwrap_or(0), 1);
             for kind in KINDS {
                 require(&format!("effects of {kind}"), facts.tally(kind).effects, 1);

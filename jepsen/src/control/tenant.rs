@@ -28,7 +28,7 @@ pub(super) async fn define_custom_resource(api: &Api) -> Result<()> {
     let crd = json!({"metadata": {"name": "widgets.example.com"}, "spec": spec});
 
     let outcome = api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).await;
-    outcome.done().context("the CRD is not created")?;
+    outcome.into_object().context("the CRD is not created")?;
     Ok(())
 }
 
@@ -47,10 +47,10 @@ pub(super) async fn run(api: &Api, trace: &Trace, filled: &mut u64) {
 
 /// Creates the namespace, checks that it is empty, and creates its objects. Returns `None` if any request fails.
 async fn fill_namespace(api: &Api, trace: &Trace, name: &str) -> Option<()> {
-    api.post("/api/v1/namespaces", json!({"metadata": {"name": "shop"}})).await.done()?;
+    api.post("/api/v1/namespaces", json!({"metadata": {"name": "shop"}})).await.into_object()?;
 
     for path in [SECRETS, CONFIG_MAPS, WIDGETS] {
-        let list = api.get(&format!("{path}?labelSelector=tenant")).await.done()?;
+        let list = api.get(&format!("{path}?labelSelector=tenant")).await.into_object()?;
         if let Some(object) = list["items"].get(0) {
             trace.finding(format!("{path}/{} is back in a new namespace", object["metadata"]["name"]));
         }
@@ -68,9 +68,9 @@ async fn fill_namespace(api: &Api, trace: &Trace, name: &str) -> Option<()> {
 }
 
 async fn create_and_label(api: &Api, path: &str, name: &str, object: Value) -> Option<Value> {
-    let created = api.post(path, object).await.done()?;
+    let created = api.post(path, object).await.into_object()?;
 
     // With the uid, a patch that arrives late cannot label another object.
     let label = json!({"metadata": {"uid": created["metadata"]["uid"], "labels": {"tenant": ""}}});
-    api.patch(&format!("{path}/{name}"), label).await.done()
+    api.patch(&format!("{path}/{name}"), label).await.into_object()
 }

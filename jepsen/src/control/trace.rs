@@ -12,7 +12,7 @@ use std::time::Instant;
 /// The file, in the run's folder.
 pub(super) const TRACE: &str = "trace.log";
 
-/// How often a kind of fault was injected, and how often it had an effect.
+/// How many times a kind of fault was injected, and how many times it had an effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     pub(super) rounds: u64,

@@ -7,7 +7,7 @@ use super::api::{Api, Outcome};
 use super::plane::NODE_CPU;
 use super::recorder::Recorder;
 use crate::limits::{
-    CORDONED_MAX, DEPLOYMENTS_PER_USER_MAX, NODES_PER_DELETION, NODES_PER_URGENT, REPLICAS_MAX, URGENT_USERS_MAX,
+    CORDONED_MAX, DEPLOYMENTS_PER_USER_MAX, NODES_PER_DELETION, NODES_PER_URGENT_POD, REPLICAS_MAX, URGENT_USERS_MAX,
 };
 use anyhow::{Context, Result};
 use mechi_controller::api::defaults::{NOT_READY, UNREACHABLE};
@@ -33,19 +33,19 @@ const URGENT_SLOT: usize = DEPLOYMENTS_PER_USER_MAX;
 
 /// What each pod of a Deployment asks for.
 #[derive(Clone, Copy)]
-struct PodSize {
+struct PodClass {
     cpu: &'static str,
     priority: i32,
 }
 
-const ORDINARY_POD: PodSize = PodSize { cpu: "100m", priority: 0 };
+const ORDINARY_POD: PodClass = PodClass { cpu: "100m", priority: 0 };
 /// An urgent pod needs a whole node, so it preempts the pods on that node.
-const URGENT_POD: PodSize = PodSize { cpu: NODE_CPU, priority: 1_000 };
-const GIANT_POD: PodSize = PodSize { cpu: "1000", priority: 0 };
+const URGENT_POD: PodClass = PodClass { cpu: NODE_CPU, priority: 1_000 };
+const GIANT_POD: PodClass = PodClass { cpu: "1000", priority: 0 };
 
 /// What a user knows of a Deployment that it has asked for.
 #[derive(Default)]
-struct Requested {
+struct RequestedDeployment {
     name: String,
     /// The Deployment's uid, or `None` until a response has confirmed the creation.
     uid: Option<String>,
@@ -55,7 +55,7 @@ struct Requested {
     is_being_deleted: bool,
 }
 
-impl Requested {
+impl RequestedDeployment {
     fn path(&self) -> String {
         format!("{DEPLOYMENTS}/{}", self.name)
     }
@@ -69,9 +69,9 @@ pub(super) struct User<'a> {
     node_count: u64,
     /// The number of the user's current action, which makes names and annotations unique.
     serial: u64,
-    by_slot: BTreeMap<usize, Requested>,
+    by_slot: BTreeMap<usize, RequestedDeployment>,
     /// The Deployments whose deletion was acknowledged.
-    deleted: Vec<Requested>,
+    deleted: Vec<RequestedDeployment>,
 }
 
 impl<'a> User<'a> {
@@ -104,7 +104,7 @@ impl<'a> User<'a> {
 
     /// Describes the acknowledged requests whose effect the store lacks.
     pub(super) fn lost_requests(&self, cache: &Cache) -> Vec<String> {
-        let find = |requested: &Requested| {
+        let find = |requested: &RequestedDeployment| {
             let stored = cache.get::<Deployment>(NAMESPACE, &requested.name)?;
             if Some(&stored.metadata.uid) == requested.uid.as_ref() { Some(stored) } else { None }
         };
@@ -137,13 +137,16 @@ impl<'a> User<'a> {
         let slot_count = DEPLOYMENTS_PER_USER_MAX + usize::from(self.number < URGENT_USERS_MAX);
         let slot = self.rng.below(slot_count as u64) as usize;
         // All pods must fit in the end, and an urgent one takes a whole node.
-        let most_replicas = if slot == URGENT_SLOT { self.node_count / NODES_PER_URGENT } else { REPLICAS_MAX };
+        let most_replicas = if slot == URGENT_SLOT { self.node_count / NODES_PER_URGENT_POD } else { REPLICAS_MAX };
         let replicas = self.rng.below(most_replicas + 1);
         // Chooses what happens to an existing Deployment: 12% of the rolls delete it, and the others change it.
         let roll = self.rng.below(100);
 
         let new_name = format!("u{}-{}", self.number, self.serial);
-        let mut requested = self.by_slot.remove(&slot).unwrap_or(Requested { name: new_name, ..Requested::default() });
+        let mut requested = self
+            .by_slot
+            .remove(&slot)
+            .unwrap_or(RequestedDeployment { name: new_name, ..RequestedDeployment::default() });
 
         if requested.uid.is_none() {
             requested.uid = self.create(&requested, slot, replicas).await;
@@ -160,21 +163,21 @@ impl<'a> User<'a> {
     }
 
     /// Creates a Deployment, and returns its uid if that is known to have succeeded.
-    async fn create(&self, requested: &Requested, slot: usize, replicas: u64) -> Option<String> {
-        let size = if slot == URGENT_SLOT { URGENT_POD } else { ORDINARY_POD };
+    async fn create(&self, requested: &RequestedDeployment, slot: usize, replicas: u64) -> Option<String> {
+        let class = if slot == URGENT_SLOT { URGENT_POD } else { ORDINARY_POD };
         let strategy = if slot == 0 { "Recreate" } else { "RollingUpdate" };
 
-        let outcome = match self.api.post(DEPLOYMENTS, deployment(&requested.name, replicas, size, strategy)).await {
+        let outcome = match self.api.post(DEPLOYMENTS, deployment(&requested.name, replicas, class, strategy)).await {
             // An earlier attempt without a response has created it.
             Outcome::Refused(409) => self.api.get(&requested.path()).await,
             outcome => outcome,
         };
-        outcome.done()?["metadata"]["uid"].as_str().map(str::to_owned)
+        outcome.into_object()?["metadata"]["uid"].as_str().map(str::to_owned)
     }
 
     /// Scales a Deployment, rolls out a new version, or pauses or resumes it. `roll`, a random number below 100,
     /// selects the action.
-    async fn change(&mut self, requested: &mut Requested, roll: u64, replicas: u64) {
+    async fn change(&mut self, requested: &mut RequestedDeployment, roll: u64, replicas: u64) {
         let change = format!("change-{}", self.serial);
         let spec = match roll {
             ..58 => json!({"replicas": replicas}),
@@ -221,7 +224,7 @@ impl<'a> User<'a> {
 /// Creates the Deployment [`GIANT`].
 pub(super) async fn create_giant(api: &Api) -> Result<()> {
     let outcome = api.post(DEPLOYMENTS, deployment(GIANT, 2, GIANT_POD, "RollingUpdate")).await;
-    outcome.done().context("the Deployment that fits on no node is not created")?;
+    outcome.into_object().context("the Deployment that fits on no node is not created")?;
     Ok(())
 }
 
@@ -235,13 +238,13 @@ pub(super) async fn remove_obstacles(api: &Api, recorder: &Recorder) {
     }
 }
 
-fn deployment(name: &str, replicas: u64, size: PodSize, strategy: &str) -> Value {
+fn deployment(name: &str, replicas: u64, class: PodClass, strategy: &str) -> Value {
     // Pods tolerate a failed node for five minutes by default, and no fault lasts long enough to evict them then.
     let tolerations = [NOT_READY, UNREACHABLE]
         .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
-    let resources = json!({"requests": {"cpu": size.cpu, "memory": "64Mi"}});
+    let resources = json!({"requests": {"cpu": class.cpu, "memory": "64Mi"}});
     let container = json!({"name": "app", "image": "app", "resources": resources});
-    let pod = json!({"priority": size.priority, "tolerations": tolerations, "containers": [container]});
+    let pod = json!({"priority": class.priority, "tolerations": tolerations, "containers": [container]});
 
     json!({
         "metadata": {"name": name},

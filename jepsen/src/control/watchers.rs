@@ -5,7 +5,7 @@
 
 use super::recorder::Recorder;
 use super::trace::Trace;
-use crate::limits::FOLLOW_RETRY;
+use crate::limits::WATCH_RETRY_PAUSE;
 use mechi_controller::audit::Finding;
 use mechi_controller::audit::watch::Watcher as WatcherState;
 use mechi_controller::keys::{ROOT, prefix_end};
@@ -63,7 +63,7 @@ impl Watcher {
                 Ok(page) => page,
                 Err(Error::Compacted(_)) => return None,
                 Err(_) => {
-                    tokio::time::sleep(FOLLOW_RETRY).await;
+                    tokio::time::sleep(WATCH_RETRY_PAUSE).await;
                     continue;
                 }
             };
@@ -93,7 +93,7 @@ impl Watcher {
             if matches!(error, Error::Compacted(_)) {
                 return;
             }
-            tokio::time::sleep(FOLLOW_RETRY).await;
+            tokio::time::sleep(WATCH_RETRY_PAUSE).await;
         }
     }
 

@@ -11,7 +11,7 @@ mod output;
 
 use crate::merged_log::settle_unknown_outcomes;
 use crate::run_files::{self, LOGS};
-use crate::workload::{CATCH_UP, Workload};
+use crate::workload::{CATCH_UP_TIMEOUT, Workload};
 use anyhow::{Context, Result};
 use mechi_checker::edn::Edn;
 use mechi_checker::history::value::Value;
@@ -86,7 +86,7 @@ fn evidence<'a>(run: &'a StoredRun, requests: &'a History) -> Evidence<'a> {
             late_ns: as_ns(LEASE_LATENESS + 2 * run.election_timeout()),
             leaderless_ns: leaderless_periods(requests),
         },
-        ending: Ending { healed_ns: run.quiet_ns(), catch_up_ns: as_ns(CATCH_UP) },
+        ending: Ending { healed_ns: run.last_write_ns(), catch_up_ns: as_ns(CATCH_UP_TIMEOUT) },
     }
 }
 
@@ -184,7 +184,7 @@ impl<'a> Judgement<'a> {
 
     /// Makes the verdict unknown if the run proves too little. This comes last, since it looks at the other verdicts.
     fn check_enough_happened(&mut self, requests: &History) -> Result<()> {
-        for gap in self.gaps() {
+        for gap in self.missing_evidence() {
             self.results.add("stats", Verdict::Unknown(vec![gap]));
         }
 
@@ -192,7 +192,7 @@ impl<'a> Judgement<'a> {
         let facts = stats::Run {
             effects: run.effects(),
             healed_ns: run.healed_ns(),
-            ended_ns: run.quiet_ns().unwrap_or(run.ended_ns()),
+            ended_ns: run.last_write_ns().unwrap_or(run.ended_ns()),
             judged: self.results.iter().count() as u64,
             unknown: self.results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Unknown(_))).count() as u64,
         };
@@ -210,7 +210,7 @@ impl<'a> Judgement<'a> {
     }
 
     /// Describes the evidence that the workload requires, but that is missing from this run.
-    fn gaps(&self) -> Vec<String> {
+    fn missing_evidence(&self) -> Vec<String> {
         let run = self.run;
         let healed_ns = run.healed_ns();
         let mut gaps = Vec::new();
@@ -221,8 +221,8 @@ impl<'a> Judgement<'a> {
             }
         }
 
-        let has_late_event = run.streams.iter().flat_map(Stream::events).any(|(at_ns, _)| at_ns >= healed_ns);
-        if run.workload.checker() == "watch" && !has_late_event {
+        let has_event_after_healing = run.streams.iter().flat_map(Stream::events).any(|(at_ns, _)| at_ns >= healed_ns);
+        if run.workload.checker() == "watch" && !has_event_after_healing {
             gaps.push("no watcher got an event after healing".to_owned());
         }
 
@@ -272,8 +272,8 @@ mod tests {
             recorder.complete(Level::Operation, 0, Completion::new(Kind::Ok, value(Set::Add(element))));
         }
         recorder.nemesis("kill", Edn::Nil);
-        recorder.healed();
-        recorder.quiet();
+        recorder.record_healed();
+        recorder.record_last_write();
         recorder.invoke(Level::Operation, 0, value(Set::Read(None)), None);
         let seen = (i64::from(lost)..3).collect();
         recorder.complete(Level::Operation, 0, Completion::new(Kind::Ok, value(Set::Read(Some(seen)))));

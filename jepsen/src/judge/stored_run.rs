@@ -102,7 +102,7 @@ impl StoredRun {
     }
 
     /// When the last write after healing was done, if the run got that far.
-    pub(super) fn quiet_ns(&self) -> Option<u64> {
+    pub(super) fn last_write_ns(&self) -> Option<u64> {
         self.facts.get("quiet").unsigned()
     }
 

@@ -56,7 +56,7 @@ struct AppliedBatches<'a> {
 #[derive(Default)]
 struct Boot {
     number: u64,
-    applied: BTreeSet<u64>,
+    applied_batches: BTreeSet<u64>,
 }
 
 impl<'a> AppliedBatches<'a> {
@@ -65,8 +65,8 @@ impl<'a> AppliedBatches<'a> {
     fn admit(&mut self, batch: &'a BatchId) -> bool {
         let boot = self.by_member.entry(&batch.member).or_default();
         if batch.boot > boot.number {
-            *boot = Boot { number: batch.boot, applied: BTreeSet::new() };
+            *boot = Boot { number: batch.boot, applied_batches: BTreeSet::new() };
         }
-        batch.boot == boot.number && boot.applied.insert(batch.number)
+        batch.boot == boot.number && boot.applied_batches.insert(batch.number)
     }
 }

@@ -10,7 +10,7 @@ use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use std::time::Duration;
 
-/// A compaction keeps fewer revisions than this.
+/// Each compaction keeps a random number of revisions, below this bound.
 const KEPT_REVISIONS: u64 = 300;
 
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_millis(800);
@@ -76,7 +76,7 @@ pub(super) async fn storm(ctx: &mut Context<'_>) -> Result<()> {
     }
     ctx.record_healed("admin");
 
-    // One storm counts for at most three effects, so that a run needs several.
+    // One storm counts for at most three effects, so that a run needs several storms.
     if has_compacted {
         ctx.record_effect("a compaction succeeded");
     }

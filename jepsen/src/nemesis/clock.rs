@@ -111,7 +111,7 @@ async fn strobe(ctx: &mut Context<'_>, clocks: &[WrongClock]) -> Result<()> {
     Ok(())
 }
 
-/// How often these members have read a wrong wall clock so far.
+/// How many times these members have read a wrong wall clock so far.
 fn wrong_reads(cluster: &Cluster, members: &[usize]) -> Result<i64> {
     let mut total = 0;
     for &member in members {

@@ -50,8 +50,8 @@ impl<'a> Context<'a> {
     /// When the faults end, given their effects so far.
     pub(super) fn end(&self) -> Instant {
         let Schedule { end, effects } = self.schedule;
-        match self.recorder.time_of_effects(effects) {
-            Some(had_enough) => end.max(had_enough + LAST_FAULT_LENGTH),
+        match self.recorder.time_of_nth_effect(effects) {
+            Some(enough_effects_at) => end.max(enough_effects_at + LAST_FAULT_LENGTH),
             None => end + CONVERGE_MAX,
         }
     }

@@ -15,7 +15,7 @@ use mechi_harness::rng::Rng;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long a member gets to serve or to refuse, if other faults may keep it from doing either.
+/// How long to wait for a member to serve or to refuse to start, when other faults may prevent both.
 pub(super) const STARTS_WITHIN: Duration = Duration::from_secs(10);
 
 /// This many bytes at the end of a killed member's WAL are never damaged. Damage there would look like a torn write,
@@ -83,7 +83,7 @@ struct Harm {
     has_changed_files: bool,
     /// Whether only the working store is affected. The member must then rebuild the store, and must not refuse to
     /// start.
-    is_only_store: bool,
+    affects_only_store: bool,
 }
 
 /// Stops a member, damages some of its files, and starts it again.
@@ -112,7 +112,7 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     let damaged = damage_some(&targets, &data_dir, &mut ctx.rng)?;
     ctx.record(&format!("{fault}-done"), Edn::Vector(damaged.descriptions));
 
-    let harm = Harm { fault, has_changed_files: damaged.has_changed_files, is_only_store: part == Part::Store };
+    let harm = Harm { fault, has_changed_files: damaged.has_changed_files, affects_only_store: part == Part::Store };
     restart(ctx, member, &backup, harm).await
 }
 
@@ -160,6 +160,7 @@ fn damage_some(targets: &[Target], data_dir: &Path, rng: &mut Rng) -> Result<Dam
     for _ in 0..1 + rng.below(3) {
         let Target { path, bytes } = rng.pick(targets);
         let damage = Damage::draw(rng, *bytes);
+        // An earlier round of this loop may have truncated the file.
         let was_truncated = std::fs::metadata(path)?.len() < *bytes;
         if was_truncated {
             continue;
@@ -187,14 +188,14 @@ pub(super) async fn remove_store(ctx: &mut Context<'_>) -> Result<()> {
         std::fs::remove_dir_all(store)?;
     }
 
-    restart(ctx, member, &backup, Harm { fault, has_changed_files: !stores.is_empty(), is_only_store: true }).await
+    restart(ctx, member, &backup, Harm { fault, has_changed_files: !stores.is_empty(), affects_only_store: true }).await
 }
 
 /// Starts a member on its harmed files, and judges how it reacts.
 async fn restart(ctx: &mut Context<'_>, member: usize, backup: &Backup<'_>, harm: Harm) -> Result<()> {
     let cluster = ctx.cluster;
     let name = cluster.name(member);
-    let Harm { fault, has_changed_files, is_only_store } = harm;
+    let Harm { fault, has_changed_files, affects_only_store } = harm;
     ctx.sleep(0..500).await;
 
     cluster.spawn_only(member)?;
@@ -210,7 +211,7 @@ async fn restart(ctx: &mut Context<'_>, member: usize, backup: &Backup<'_>, harm
         Outcome::Serves => {}
         Outcome::Ended(status) => {
             ctx.record_text(&format!("{fault}-refused"), member, &ctx.last_log_line(member));
-            if is_only_store {
+            if affects_only_store {
                 cluster.violation(member, &format!("does not start without its working store: {status}"));
             } else if has_changed_files {
                 ctx.record_effect(format!("{name} refused damaged files ({fault})"));

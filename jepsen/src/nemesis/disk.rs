@@ -19,7 +19,7 @@ const FILLER: &str = "filler";
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The messages that a member logs when it discards its database: the first during its start, the second while it runs.
-const DISCARDED: [&str; 2] = ["the database is rebuilt", "the sled database is lost"];
+const DISCARD_MESSAGES: [&str; 2] = ["the database is rebuilt", "the sled database is lost"];
 
 const DISARM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -159,7 +159,7 @@ fn delayed_fsyncs(cluster: &Cluster, members: &[usize]) -> Result<i64> {
 /// Lets the next fsync of one member fail.
 ///
 /// After a failed fsync, the content of the disk is unknown (Rebello et al., ATC '20). So the member's process must
-/// end, and its next start must read the disk again. If the fsync was sled's while it opened its database, the member
+/// end, and its next start must read the disk again. If sled made the call while it opened its database, the member
 /// may discard that database instead.
 pub(super) async fn fail_fsync(ctx: &mut Context<'_>) -> Result<()> {
     let cluster = ctx.cluster;
@@ -203,9 +203,9 @@ async fn fail_next_fsync(ctx: &Context<'_>, member: usize) -> Result<bool> {
     Ok(failed_fsyncs()? > failed_before)
 }
 
-/// How often a member has logged that it discards its database because of a failed fsync.
+/// How many times a member has logged that it discards its database because of a failed fsync.
 fn count_discarded_stores(cluster: &Cluster, member: usize) -> usize {
     let contains_any = |line: &str, texts: &[&str]| texts.iter().any(|text| line.contains(text));
     let log = cluster.members[member].log();
-    log.lines().filter(|line| contains_any(line, &DISCARDED) && contains_any(line, &FSYNC_FAILED)).count()
+    log.lines().filter(|line| contains_any(line, &DISCARD_MESSAGES) && contains_any(line, &FSYNC_FAILED)).count()
 }

@@ -49,7 +49,7 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
 
     // There may be no transfer: the leader keeps its log for a member that has not caught up since its last snapshot.
     if wait_for_log_line(ctx, member, RECEIVING).await {
-        let second_burst_seed = !burst_seed;
+        let second_burst_seed = burst_seed ^ u64::MAX;
         disturb_transfer(ctx, member, disturbance, second_burst_seed).await?;
         cluster.heal();
         if wait_for_log_line(ctx, member, INSTALLED).await {

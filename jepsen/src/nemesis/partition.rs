@@ -23,7 +23,7 @@ pub(crate) struct Partition {
     /// The links that are cut.
     pub(crate) links: BTreeSet<Link>,
     /// The members that clients do not reach.
-    pub(crate) hidden_from_clients: Vec<usize>,
+    pub(crate) cut_off_from_clients: Vec<usize>,
     /// The members outside a majority that stays fully connected, or `None` if there may be no such majority.
     minority: Option<Vec<usize>>,
 }
@@ -44,8 +44,8 @@ impl Partition {
             4 => Self::bridge(&order),
             5 => Self::one_way(count, target, rng.chance(50)),
             6 => {
-                let hidden = if rng.chance(50) { vec![target] } else { order[..count.div_ceil(2)].to_vec() };
-                Self { shape: "clients", hidden_from_clients: hidden, ..Self::default() }
+                let cut_off = if rng.chance(50) { vec![target] } else { order[..count.div_ceil(2)].to_vec() };
+                Self { shape: "clients", cut_off_from_clients: cut_off, ..Self::default() }
             }
             _ => Self::cutting("random", all_links(count).filter(|_| rng.chance(40))),
         }
@@ -76,6 +76,7 @@ impl Partition {
     /// so one pair is disconnected.
     fn ring(order: &[usize]) -> Self {
         let count = order.len();
+        // How many neighbours a member reaches on each side.
         let reach = (count / 2).div_ceil(2);
 
         let is_cut = |&(from, to): &Link| {
@@ -139,17 +140,17 @@ pub(super) async fn inject(ctx: &mut Context<'_>) -> Result<()> {
 
 fn describe(ctx: &Context<'_>, partition: &Partition) -> Edn {
     let links = partition.links.iter().map(|&(from, to)| Edn::Vector(vec![ctx.name(from), ctx.name(to)]));
-    let hidden = partition.hidden_from_clients.iter().map(|member| ctx.name(*member));
+    let cut_off = partition.cut_off_from_clients.iter().map(|member| ctx.name(*member));
     Edn::map([
         ("shape", Edn::keyword(partition.shape)),
         ("links", Edn::Vector(links.collect())),
-        ("clients", Edn::Vector(hidden.collect())),
+        ("clients", Edn::Vector(cut_off.collect())),
     ])
 }
 
 async fn cut(ctx: &mut Context<'_>, partition: &Partition, is_gradual: bool) {
     let cluster = ctx.cluster;
-    for &member in &partition.hidden_from_clients {
+    for &member in &partition.cut_off_from_clients {
         cluster.client_link(member, |link| link.is_cut = true);
     }
 
@@ -204,7 +205,7 @@ mod tests {
                     assert_eq!(cut.links.len(), count - 1);
                     assert!(cut.links.iter().all(|(one, other)| !cut.links.contains(&(*other, *one))));
                 }
-                "clients" => assert!(cut.links.is_empty() && !cut.hidden_from_clients.is_empty()),
+                "clients" => assert!(cut.links.is_empty() && !cut.cut_off_from_clients.is_empty()),
                 other => assert_eq!(other, "random"),
             }
             *shapes.entry(cut.shape).or_insert(0) += 1;

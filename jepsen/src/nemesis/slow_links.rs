@@ -16,9 +16,9 @@ enum Scope {
     /// The links between all members.
     All,
     /// The links from one member to the others.
-    From,
+    FromTarget,
     /// The links to one member from the others.
-    To,
+    ToTarget,
 }
 
 impl Scope {
@@ -26,18 +26,18 @@ impl Scope {
         match self {
             Self::Clients => "clients",
             Self::All => "all",
-            Self::From => "from",
-            Self::To => "to",
+            Self::FromTarget => "from",
+            Self::ToTarget => "to",
         }
     }
 
-    /// Whether a link between members is in the scope. `target` is the member that `From` and `To` refer to.
+    /// Whether a link between members is in the scope.
     fn contains(self, (from, to): Link, target: usize) -> bool {
         match self {
             Self::Clients => false,
             Self::All => true,
-            Self::From => from == target,
-            Self::To => to == target,
+            Self::FromTarget => from == target,
+            Self::ToTarget => to == target,
         }
     }
 }
@@ -62,7 +62,7 @@ impl Plan {
             Some(leader) if ctx.rng.chance(60) => leader,
             _ => ctx.random_member(),
         };
-        let scope = *ctx.rng.pick(&[Scope::Clients, Scope::All, Scope::From, Scope::To]);
+        let scope = *ctx.rng.pick(&[Scope::Clients, Scope::All, Scope::FromTarget, Scope::ToTarget]);
         Self { delay_ms, loss_percent, target, scope, resets_connections: ctx.rng.chance(40) }
     }
 

@@ -19,12 +19,13 @@ pub(super) fn kinds() -> impl Iterator<Item = Nemesis> {
 
 pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, schedule: Schedule) -> Result<()> {
     let possible = kinds().filter(|nemesis| is_possible(*nemesis, cluster));
-    let (of_environment, of_processes): (Vec<Nemesis>, Vec<Nemesis>) = possible.partition(is_of_environment);
+    let (environment_faults, process_faults): (Vec<Nemesis>, Vec<Nemesis>) =
+        possible.partition(affects_only_environment);
 
     let mut rng = Rng::new(seed ^ 0x73_7761_726d);
-    let of_processes = random_half(&mut rng, &of_processes);
-    let of_environment = random_half(&mut rng, &of_environment);
-    recorder.nemesis("swarm", Edn::Vector(vec![names(&of_processes), names(&of_environment)]));
+    let process_faults = random_half(&mut rng, &process_faults);
+    let environment_faults = random_half(&mut rng, &environment_faults);
+    recorder.nemesis("swarm", Edn::Vector(vec![names(&process_faults), names(&environment_faults)]));
 
     // Create both contexts from one seed, so that they agree on the members whose files may be damaged. Then give each
     // series its own random numbers.
@@ -34,7 +35,7 @@ pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, 
         ctx.rng = Rng::new(seed ^ series.wrapping_mul(0x9e37_79b9));
         ctx
     };
-    tokio::try_join!(run_series(context(1), &of_processes), run_series(context(2), &of_environment))?;
+    tokio::try_join!(run_series(context(1), &process_faults), run_series(context(2), &environment_faults))?;
     Ok(())
 }
 
@@ -46,7 +47,7 @@ fn is_possible(nemesis: Nemesis, cluster: &Cluster) -> bool {
 }
 
 /// Whether a fault leaves the members' processes and files alone.
-fn is_of_environment(nemesis: &Nemesis) -> bool {
+fn affects_only_environment(nemesis: &Nemesis) -> bool {
     matches!(nemesis, Nemesis::Partition | Nemesis::Slow | Nemesis::Clock | Nemesis::Admin)
 }
 

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 /// The exclusive upper bound of thread numbers. A thread's process number starts as its thread number, and grows by
 /// this amount after each unknown outcome, so two threads never share a process number.
-const CONCURRENCY: u64 = 32;
+const THREAD_NUMBERS: u64 = 32;
 
 /// One of the two histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub struct Recorder {
 struct Facts {
     effects: Vec<Effect>,
     healed_ns: Option<u64>,
-    quiet_ns: Option<u64>,
+    last_write_ns: Option<u64>,
 }
 
 /// A sign that a fault did something.
@@ -143,7 +143,7 @@ impl Recorder {
     ///
     /// Panics if the thread has an open operation.
     pub fn invoke(&self, level: Level, thread: u64, value: Value, node: Option<&str>) {
-        assert!(thread < CONCURRENCY, "thread {thread} would share process numbers with another");
+        assert!(thread < THREAD_NUMBERS, "thread {thread} would share process numbers with another");
 
         let mut history = self.history(level);
         let process = *history.processes.entry(thread).or_insert(thread);
@@ -166,7 +166,7 @@ impl Recorder {
             self.successful_requests.fetch_add(1, Relaxed);
         }
         if kind == Kind::Info {
-            *history.processes.entry(thread).or_insert(thread) += CONCURRENCY;
+            *history.processes.entry(thread).or_insert(thread) += THREAD_NUMBERS;
         }
 
         let op = Op::new(self.now_ns(), kind, invoke.process, value);
@@ -209,7 +209,7 @@ impl Recorder {
     }
 
     /// When the number of effects reached `count`, or `None` if it has not.
-    pub(crate) fn time_of_effects(&self, count: u64) -> Option<Instant> {
+    pub(crate) fn time_of_nth_effect(&self, count: u64) -> Option<Instant> {
         if count == 0 {
             return Some(self.start);
         }
@@ -218,7 +218,7 @@ impl Recorder {
     }
 
     /// Records that all faults are healed.
-    pub fn healed(&self) {
+    pub fn record_healed(&self) {
         let now_ns = self.now_ns();
         self.facts().healed_ns.get_or_insert(now_ns);
     }
@@ -233,9 +233,9 @@ impl Recorder {
     }
 
     /// Records that the last write after healing is done.
-    pub(crate) fn quiet(&self) {
+    pub(crate) fn record_last_write(&self) {
         let now_ns = self.now_ns();
-        self.facts().quiet_ns.get_or_insert(now_ns);
+        self.facts().last_write_ns.get_or_insert(now_ns);
     }
 
     /// Ends the run: stops the watchers, completes open operations as unknown, and writes [`RUN`].
@@ -267,7 +267,7 @@ impl Recorder {
         let map = Edn::map([
             ("effects", Edn::Vector(effects.collect())),
             ("healed", facts.healed_ns.map_or(Edn::Nil, Edn::from)),
-            ("quiet", facts.quiet_ns.map_or(Edn::Nil, Edn::from)),
+            ("quiet", facts.last_write_ns.map_or(Edn::Nil, Edn::from)),
             ("ended", ended_ns.into()),
             ("late", self.starvation.late_ns().into()),
         ]);
@@ -354,7 +354,7 @@ mod tests {
         recorder.finish().expect("writes");
         let history = read(home.path(), HISTORY);
         let processes: Vec<_> = history.ops().iter().map(|op| (op.process, op.kind)).collect();
-        let (first, second) = (Process::Client(3), Process::Client(3 + CONCURRENCY));
+        let (first, second) = (Process::Client(3), Process::Client(3 + THREAD_NUMBERS));
         assert_eq!(
             processes,
             [
@@ -377,7 +377,7 @@ mod tests {
         recorder.invoke(Level::Request, 0, value.clone(), None);
         recorder.complete(Level::Request, 0, Completion::new(Kind::Fail, value));
         recorder.effect("the leader changed");
-        recorder.healed();
+        recorder.record_healed();
         recorder.finish().expect("writes");
         assert_eq!(read(home.path(), HISTORY).ops().len(), 2);
         assert!(!home.path().join(REQUESTS).exists());

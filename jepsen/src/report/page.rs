@@ -39,7 +39,7 @@ pub(super) fn html(runs: &[Run]) -> String {
     html += &totals(runs);
     html += &setups(runs);
     html += &matrix(runs);
-    html += &service(runs);
+    html += &service_table(runs);
     for run in runs {
         html += &section(run);
     }
@@ -121,7 +121,7 @@ fn matrix_cell(runs: &[&Run]) -> String {
 }
 
 /// Renders a table of each run's availability and latency, without faults and with them.
-fn service(runs: &[Run]) -> String {
+fn service_table(runs: &[Run]) -> String {
     let rows: String = runs.iter().filter(|run| !run.load.is_empty()).map(service_row).collect();
     format!("{SERVICE_HEADING}{rows}</table>\n")
 }
@@ -197,10 +197,10 @@ fn counts(run: &Run) -> String {
 /// The findings of each checker, and then the names of the checkers without any.
 fn verdicts(run: &Run) -> String {
     let mut html = String::new();
-    let mut satisfied = Vec::new();
+    let mut valid_checkers = Vec::new();
     for verdict in run.checker_verdicts() {
         if verdict.status == Status::Valid {
-            satisfied.push(verdict.checker);
+            valid_checkers.push(verdict.checker);
             continue;
         }
 
@@ -210,8 +210,8 @@ fn verdicts(run: &Run) -> String {
         }
     }
 
-    if !satisfied.is_empty() {
-        html += &format!("<p>Nothing found by: {}.</p>\n", escape(&satisfied.join(", ")));
+    if !valid_checkers.is_empty() {
+        html += &format!("<p>Nothing found by: {}.</p>\n", escape(&valid_checkers.join(", ")));
     }
     html
 }

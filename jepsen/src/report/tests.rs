@@ -13,7 +13,7 @@ fn a_run(dir: &Path, nemesis: &str, lost: bool) {
     recorder.complete(Level::Operation, 0, Completion::new(Kind::Ok, value(Set::Add(1))));
     recorder.nemesis("kill", Edn::Nil);
     recorder.nemesis("heal", Edn::Nil);
-    recorder.healed();
+    recorder.record_healed();
     recorder.invoke(Level::Operation, 0, value(Set::Read(None)), None);
     let seen = if lost { vec![] } else { vec![1] };
     recorder.complete(

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long watchers may take to catch up on a busy machine.
-pub(crate) const CATCH_UP: Duration = CONVERGE_MAX;
+pub(crate) const CATCH_UP_TIMEOUT: Duration = CONVERGE_MAX;
 
 /// Longer than the workload's timeout: all faults are healed, so a slow response is worth waiting for.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,9 +53,9 @@ pub async fn read_final_state(
     if let Some(prefix) = prefix_of_leased_keys(workload) {
         wait_until_empty(&mut clients[0], &prefix).await?;
     }
-    recorder.quiet();
+    recorder.record_last_write();
     recorder.watchers.drain();
-    let catch_up_deadline = Instant::now() + CATCH_UP;
+    let catch_up_deadline = Instant::now() + CATCH_UP_TIMEOUT;
 
     let mut final_revision = 0;
     for client in &mut clients {

@@ -14,7 +14,7 @@ pub(super) const PREFIX: &str = "l/";
 const LEASES_PER_CLIENT: usize = 4;
 const KEYS_PER_LEASE: u64 = 3;
 
-/// Clients ask for TTLs from 1 s up to this. The servers raise the shortest ones.
+/// Clients ask for TTLs from 1 s up to this. A server raises a TTL that is below its minimum.
 const LONGEST_TTL_SECONDS: u64 = 5;
 
 #[derive(Default)]
@@ -29,13 +29,13 @@ impl Work for Leases {
         let roll = client.rng().below(100);
         let pick = client.rng().next_u64();
 
-        let own = self.by_thread().entry(client.thread()).or_default().clone();
-        let wants_another = roll < 15 && own.len() < LEASES_PER_CLIENT;
-        if own.is_empty() || wants_another {
+        let own_leases = self.by_thread().entry(client.thread()).or_default().clone();
+        let wants_another = roll < 15 && own_leases.len() < LEASES_PER_CLIENT;
+        if own_leases.is_empty() || wants_another {
             return self.grant(client).await;
         }
 
-        let id = own[(pick % own.len() as u64) as usize];
+        let id = own_leases[(pick % own_leases.len() as u64) as usize];
         let key = format!("{PREFIX}{id}/{}", client.rng().below(KEYS_PER_LEASE));
         match roll {
             0..45 => self.attach_key(client, id, key).await,

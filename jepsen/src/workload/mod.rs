@@ -19,7 +19,7 @@ mod election;
 mod idle;
 mod final_state;
 
-pub(crate) use final_state::CATCH_UP;
+pub(crate) use final_state::CATCH_UP_TIMEOUT;
 pub use final_state::read_final_state;
 pub(crate) use register::PREFIX as REGISTER_PREFIX;
 pub(crate) use requests::parse_numbers;
@@ -58,7 +58,7 @@ pub enum Workload {
     Kube,
     /// Leases that are renewed, used, revoked, or expire.
     Lease,
-    /// A lock with a lease around unguarded writes, which may lose some.
+    /// A lock with a lease around unguarded writes. Some updates may be lost.
     Lock,
     /// Like `Lock`, but each write checks that the holder's key still exists.
     LockFenced,

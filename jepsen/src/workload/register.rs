@@ -23,7 +23,7 @@ const SLOTS: usize = 3;
 const OPERATIONS_PER_REGISTER: u32 = 200;
 
 /// The error of a compare-and-set whose comparison was false.
-const OTHER_VALUE: &str = "it has another value";
+const COMPARISON_FAILED: &str = "it has another value";
 
 #[derive(Default)]
 pub(super) struct Registers {
@@ -89,7 +89,7 @@ impl Work for Registers {
                 true
             }
             // A false comparison shows that the member serves, so there is no reason to back off.
-            Err(failure) => failure.is_refusal_with(OTHER_VALUE),
+            Err(failure) => failure.is_refusal_with(COMPARISON_FAILED),
         }
     }
 }
@@ -132,7 +132,7 @@ async fn compare_and_set(client: &mut Client, key: String, from: i64, to: i64) -
     let guard = has_value(key.clone(), from.to_string());
     let response = client.txn(vec![guard], vec![op_put(put_with_previous(key, to))], vec![]).await?;
     if !response.succeeded {
-        return Err(Failure::Definite(OTHER_VALUE.into()));
+        return Err(Failure::Definite(COMPARISON_FAILED.into()));
     }
 
     match response.responses.first().and_then(|op| op.response.as_ref()) {

@@ -22,7 +22,7 @@ const KEYS: u64 = 20;
 const WATCHERS_PER_MEMBER: usize = 2;
 const COMPACT_INTERVAL: Duration = Duration::from_millis(700);
 
-/// A new watch starts at most so many revisions before or after the newest one.
+/// A new watch starts at most this many revisions before or after the newest one.
 const START_DISTANCE: u64 = 100;
 
 /// The first watcher's actor number, from which its seed is derived. The other watchers count up from it.
