@@ -49,13 +49,13 @@ pub async fn run<K: Kv>(
 ) -> Result<Report> {
     let range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: 1, revision: 0 };
     let current = kv.range(range).await.context("query the store's revision")?;
-    let last = current.revision;
+    let last_revision = current.revision;
     format::check(kv).await.context("find the control plane's data")?;
 
     // With `follow`, the store may be idle for any length of time, so the timeout is stretched to months.
     let silence_max = if follow { AUDIT_SILENCE_MAX * 100_000 } else { AUDIT_SILENCE_MAX };
-    let mut audit = Audit::begin(kv, current.cluster_id, last).await?;
-    while follow || audit.through < last {
+    let mut audit = Audit::begin(kv, current.cluster_id, last_revision).await?;
+    while follow || audit.through < last_revision {
         let received = tokio::select! {
             biased;
             _ = stop.changed() => break,
@@ -67,7 +67,10 @@ pub async fn run<K: Kv>(
 
     let report = audit.report();
     let through = report.through;
-    ensure!(follow || through >= last, "stopped at revision {through} of {last}: the audit is incomplete");
+    ensure!(
+        follow || through >= last_revision,
+        "stopped at revision {through} of {last_revision}: the audit is incomplete"
+    );
     print_summary(&report, out)?;
     Ok(report)
 }

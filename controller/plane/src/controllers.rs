@@ -196,12 +196,12 @@ impl Role for Controllers {
         if matches!(result, PlanResult::Written(_))
             && let Some(next_txn) = plan.remaining.pop_front()
         {
-            return Next::Then(next_txn);
+            return Next::Send(next_txn);
         }
 
         let plan = self.in_flight.remove(id).expect("the plan was found above");
         self.finish(&plan.task, plan.events, &result, now);
-        if result == PlanResult::Failed { Next::Rest } else { Next::Nothing }
+        if result == PlanResult::Failed { Next::Pause } else { Next::Nothing }
     }
 
     fn due_ms(&self) -> Option<u64> {

@@ -57,7 +57,9 @@ impl Migrate {
 async fn migrate_once_leaderless<K: Kv>(kv: &K, mode: Mode, out: &mut impl Write) -> Result<Report> {
     let started = Instant::now();
     // The migration goes on if standard output is closed.
-    let mut print_line = |line: String| drop(writeln!(out, "{line}"));
+    let mut print_line = |line: String| {
+        let _ = writeln!(out, "{line}");
+    };
 
     loop {
         match migrate(kv, mode, &mut print_line).await {

@@ -46,17 +46,17 @@ struct Grant {
 /// Runs a fleet until `stop`, or until its journal cannot be written. The objects then stay in the store, and the
 /// heartbeats expire.
 ///
-/// `outages` delivers requests to kill nodes. After a panic, the run starts again with a new fleet from `fleet`.
+/// `outages` delivers requests to kill nodes. After a panic, the run starts again with a fleet from `new_fleet`.
 pub async fn run<K: Kv>(
     kv: K,
-    mut fleet: impl FnMut() -> Fleet,
+    mut new_fleet: impl FnMut() -> Fleet,
     mut journal: Option<Journal>,
     mut outages: Option<mpsc::Receiver<Outage>>,
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
 ) {
     loop {
-        let once = run_once(kv.clone(), fleet(), &mut journal, &mut outages, metrics.clone(), stop.clone());
+        let once = run_once(kv.clone(), new_fleet(), &mut journal, &mut outages, metrics.clone(), stop.clone());
         let has_panicked = panics::run_catching_panic("nodes", once).await;
         if !has_panicked {
             return;
@@ -233,9 +233,9 @@ pub(crate) fn labels(text: &str) -> Result<Labels, String> {
 
     // The labels must be valid in the metadata of a node.
     let metadata = ObjectMeta { name: "node".to_owned(), labels, ..ObjectMeta::default() };
-    let is_one_word = false;
+    let name_must_be_one_word = false;
     let mut errors = Vec::new();
-    validate::metadata(&metadata, is_one_word, &mut errors);
+    validate::metadata(&metadata, name_must_be_one_word, &mut errors);
     match errors.first() {
         Some(error) => Err(error.to_string()),
         None => Ok(metadata.labels),

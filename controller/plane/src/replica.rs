@@ -38,17 +38,17 @@ const SLEEP_MS_MIN: u64 = 2;
 
 /// Runs a replica until `stop`, and then gives up the leadership, so that another replica takes over at once.
 ///
-/// After a panic the replica starts again with a new `role`, as after a crash.
+/// After a panic the replica starts again with a role from `new_role`, as after a crash.
 pub async fn run<K: Kv, R: Role>(
     kv: K,
-    mut role: impl FnMut() -> R,
+    mut new_role: impl FnMut() -> R,
     identity: String,
     election: Election,
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
 ) {
     loop {
-        let replica = run_once(kv.clone(), role(), identity.clone(), election, metrics.clone(), stop.clone());
+        let replica = run_once(kv.clone(), new_role(), identity.clone(), election, metrics.clone(), stop.clone());
         let has_panicked = panics::run_catching_panic(R::COMPONENT, replica).await;
         if !has_panicked {
             return;
@@ -106,19 +106,18 @@ struct Replica<K: Kv, R: Role> {
     clock: Clock,
     watcher: Watcher<K, R::Cache>,
     elector: Elector,
-    /// The timeout of an election's request: a third of the lease.
-    election_timeout: Duration,
+    /// A third of the lease.
+    election_request_timeout: Duration,
     /// The requests in flight.
     requests: JoinSet<Response>,
-    /// Whether a request of the election is in flight.
-    is_electing: bool,
+    is_election_request_in_flight: bool,
     /// Whether a read of objects for the role is in flight.
     is_reading: bool,
 
     /// The fencing token, while this replica is the leader.
     token: Option<Revision>,
     /// Whether [`Role::begin`] was called in this term.
-    has_begun: bool,
+    has_role_begun: bool,
     /// Counts gains and losses of the leadership, so that responses to requests of an earlier term are dropped.
     term: u64,
     /// The role plans nothing before this time, because a transaction has failed.
@@ -157,17 +156,17 @@ impl<K: Kv, R: Role> Replica<K, R> {
         Self {
             watcher: Watcher::new(kv.clone(), R::COMPONENT, metrics.clone()),
             elector: election.elector(R::COMPONENT, &identity),
-            election_timeout: Duration::from_millis(election.lease_ms() / 3),
+            election_request_timeout: Duration::from_millis(election.lease_ms() / 3),
             kv,
             role,
             identity,
             metrics,
             clock: Clock::new(),
             requests: JoinSet::new(),
-            is_electing: false,
+            is_election_request_in_flight: false,
             is_reading: false,
             token: None,
-            has_begun: false,
+            has_role_begun: false,
             term: 0,
             paused_until_ms: 0,
             failure_count: 0,
@@ -182,18 +181,18 @@ impl<K: Kv, R: Role> Replica<K, R> {
         let cache = &self.watcher.cache;
         let Some(request) = self.elector.next_request(R::election(cache), cache.at(), now.ms) else { return };
 
-        self.is_electing = true;
+        self.is_election_request_in_flight = true;
         let kv = self.kv.clone();
-        let limit = self.election_timeout;
+        let limit = self.election_request_timeout;
         self.requests.spawn(async move {
             let response = match request {
                 elect::Request::Grant(ttl_ms) => {
-                    ElectionResponse::Granted(within(limit, kv.grant(Duration::from_millis(ttl_ms))).await)
+                    ElectionResponse::Granted(with_timeout(limit, kv.grant(Duration::from_millis(ttl_ms))).await)
                 }
                 elect::Request::KeepAlive(lease) => {
-                    ElectionResponse::KeptAlive(within(limit, kv.keep_alive(lease)).await)
+                    ElectionResponse::KeptAlive(with_timeout(limit, kv.keep_alive(lease)).await)
                 }
-                elect::Request::Campaign(txn) => ElectionResponse::Campaigned(within(limit, kv.txn(&txn)).await),
+                elect::Request::Campaign(txn) => ElectionResponse::Campaigned(with_timeout(limit, kv.txn(&txn)).await),
             };
             Response::Election { response, sent_ms: now.ms }
         });
@@ -210,7 +209,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
             tracing::warn!(component = R::COMPONENT, token = lost, "lost the leadership");
         }
         self.token = token;
-        self.has_begun = false;
+        self.has_role_begun = false;
         self.term += 1;
         self.role.end(&mut self.watcher.cache);
 
@@ -229,8 +228,8 @@ impl<K: Kv, R: Role> Replica<K, R> {
             return;
         }
 
-        if !self.has_begun {
-            self.has_begun = true;
+        if !self.has_role_begun {
+            self.has_role_begun = true;
             self.role.begin(&mut self.watcher.cache, token);
         }
         if now.ms < self.paused_until_ms {
@@ -241,7 +240,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
             self.send_txn(request, Duration::ZERO);
         }
         if !self.is_reading
-            && let Some(keys) = self.role.wants()
+            && let Some(keys) = self.role.objects_to_read()
         {
             self.send_read(keys);
         }
@@ -274,7 +273,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
         let term = self.term;
         self.requests.spawn(async move {
             // After a failure the role gets no objects, and asks again.
-            let items = within(READ_MAX, read_objects(&kv, &keys)).await.unwrap_or_default();
+            let items = with_timeout(READ_MAX, read_objects(&kv, &keys)).await.unwrap_or_default();
             Response::Read { term, items }
         });
     }
@@ -341,7 +340,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
             Response::Read { term, items } => {
                 self.is_reading = false;
                 if term == self.term
-                    && let Some(request) = self.role.read(&mut self.watcher.cache, items, now)
+                    && let Some(request) = self.role.on_objects_read(&mut self.watcher.cache, items, now)
                 {
                     self.send_txn(request, Duration::ZERO);
                 }
@@ -351,8 +350,8 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 
     fn on_election_response(&mut self, response: ElectionResponse, sent_ms: u64, now: Now) {
-        debug_assert!(self.is_electing, "the elector has one request in flight at a time");
-        self.is_electing = false;
+        debug_assert!(self.is_election_request_in_flight, "the elector has one request in flight at a time");
+        self.is_election_request_in_flight = false;
 
         match response {
             ElectionResponse::Granted(result) => self.elector.granted(result, sent_ms, now.ms),
@@ -378,9 +377,9 @@ impl<K: Kv, R: Role> Replica<K, R> {
 
         match self.role.answered(&mut self.watcher.cache, &request, result, now) {
             Next::Nothing => {}
-            Next::Then(next_txn) => self.send_txn((*id, next_txn), Duration::ZERO),
-            Next::Again => self.send_txn(request, retry_delay(self.failure_count)),
-            Next::Rest => self.paused_until_ms = now.ms + FAILURE_REST_MS,
+            Next::Send(next_txn) => self.send_txn((*id, next_txn), Duration::ZERO),
+            Next::Resend => self.send_txn(request, retry_delay(self.failure_count)),
+            Next::Pause => self.paused_until_ms = now.ms + FAILURE_REST_MS,
         }
     }
 
@@ -420,10 +419,10 @@ impl<K: Kv, R: Role> Replica<K, R> {
 
     /// When the next round is due, if nothing happens before.
     fn due_ms(&self, now: Now) -> u64 {
-        let is_acting = self.has_begun && self.watcher.is_watching() && self.elector.active(now.ms).is_some();
+        let is_acting = self.has_role_begun && self.watcher.is_watching() && self.elector.active(now.ms).is_some();
 
-        let election_ms = if self.is_electing { None } else { Some(self.elector.due_ms()) };
-        let role_ms = self.role.due_ms().filter(|_| is_acting).map(|due_ms| due_ms.max(self.paused_until_ms));
+        let election_ms = if self.is_election_request_in_flight { None } else { Some(self.elector.due_ms()) };
+        let role_ms = if is_acting { self.role.due_ms().map(|due_ms| due_ms.max(self.paused_until_ms)) } else { None };
         let pause_end_ms = (self.paused_until_ms > now.ms).then_some(self.paused_until_ms);
 
         let earliest_ms = [election_ms, role_ms, pause_end_ms, self.touch_due_ms()].into_iter().flatten().min();
@@ -464,7 +463,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
 }
 
 /// Waits for the response to a request. After `limit`, the outcome is unknown.
-async fn within<T>(limit: Duration, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+async fn with_timeout<T>(limit: Duration, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     timeout(limit, request).await.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned())))
 }
 

@@ -18,11 +18,11 @@ pub enum Next {
     /// Nothing more is sent under this id.
     Nothing,
     /// Sends this transaction next, under the same id.
-    Then(Txn),
+    Send(Txn),
     /// Sends the same transaction again after a delay, because its outcome is unknown.
-    Again,
+    Resend,
     /// Pauses the role's planning for `FAILURE_REST_MS`.
-    Rest,
+    Pause,
 }
 
 /// What a component does while it leads.
@@ -56,13 +56,13 @@ pub trait Role: Send + 'static {
     fn plan(&mut self, cache: &mut Self::Cache, now: Now) -> Option<TxnRequest>;
 
     /// Names the objects that the role must read from the store before it can plan further.
-    fn wants(&self) -> Option<Vec<ObjectKey>> {
+    fn objects_to_read(&self) -> Option<Vec<ObjectKey>> {
         None
     }
 
-    /// Receives the objects that [`Role::wants`] named. Missing objects are left out, and the list is empty if the
-    /// store did not answer. Returns the next transaction.
-    fn read(&mut self, _: &mut Self::Cache, _: Vec<KeyValue>, _: Now) -> Option<TxnRequest> {
+    /// Receives the objects that [`Role::objects_to_read`] named. Missing objects are left out, and the list is empty
+    /// if the store did not answer. Returns the next transaction.
+    fn on_objects_read(&mut self, _: &mut Self::Cache, _: Vec<KeyValue>, _: Now) -> Option<TxnRequest> {
         None
     }
 

@@ -26,7 +26,7 @@ pub struct Scheduler {
     /// The pending pods, tracked to measure how long each waits for its bind.
     pending: BTreeMap<ObjectKey, PendingPod>,
     /// Whether the role checks the core's queues.
-    audits: bool,
+    should_audit_queues: bool,
     /// When the queues were last checked.
     audited_ms: Option<u64>,
     events: Events,
@@ -35,7 +35,7 @@ pub struct Scheduler {
 
 #[derive(Clone, Copy)]
 struct PendingPod {
-    /// The revision of its creation, which tells it from an earlier pod of the same name.
+    /// The revision of its creation, which distinguishes it from an earlier pod of the same name.
     created: Revision,
     /// When this replica first saw it pending.
     since_ms: u64,
@@ -48,7 +48,7 @@ impl Scheduler {
             core: Core::default(),
             token: None,
             pending: BTreeMap::new(),
-            audits: false,
+            should_audit_queues: false,
             audited_ms: None,
             events: Events::default(),
             metrics,
@@ -61,15 +61,15 @@ impl Scheduler {
     }
 
     /// Sets whether the role checks the core's queues, at most once in `MEASURE_MS`.
-    pub fn auditing(self, audits: bool) -> Self {
-        Self { audits, ..self }
+    pub fn auditing(self, should_audit_queues: bool) -> Self {
+        Self { should_audit_queues, ..self }
     }
 
     /// Checks that every pending pod is in a queue, which is the auditor's rule S11. The queues are in this process's
     /// memory, so the store's history cannot show a violation.
     fn audit_queues(&mut self, cache: &SchedulerCache, now: Now) {
         let is_due = self.audited_ms.is_none_or(|last_ms| now.ms >= last_ms + MEASURE_MS);
-        if !self.audits || !is_due {
+        if !self.should_audit_queues || !is_due {
             return;
         }
 
@@ -148,11 +148,11 @@ impl Role for Scheduler {
         request
     }
 
-    fn wants(&self) -> Option<Vec<ObjectKey>> {
+    fn objects_to_read(&self) -> Option<Vec<ObjectKey>> {
         self.core.victims()
     }
 
-    fn read(&mut self, cache: &mut SchedulerCache, items: Vec<KeyValue>, now: Now) -> Option<TxnRequest> {
+    fn on_objects_read(&mut self, cache: &mut SchedulerCache, items: Vec<KeyValue>, now: Now) -> Option<TxnRequest> {
         self.core.preempt(cache, &items, self.token?, now)
     }
 
@@ -178,8 +178,8 @@ impl Role for Scheduler {
         }
 
         match retry {
-            Some(_) => Next::Again,
-            None if was_not_executed => Next::Rest,
+            Some(_) => Next::Resend,
+            None if was_not_executed => Next::Pause,
             None => Next::Nothing,
         }
     }

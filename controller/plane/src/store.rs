@@ -148,7 +148,7 @@ impl Store {
         self.insecure_skip_tls_verify == Some(true)
     }
 
-    /// Warns if another user could read the control plane's keys, by trying that without credentials.
+    /// Warns if another user could read the control plane's keys, by trying to read one without credentials.
     pub(crate) async fn warn_if_open(self) {
         for endpoint in &self.endpoints {
             if is_private_socket(endpoint) {

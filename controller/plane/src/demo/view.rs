@@ -1,5 +1,5 @@
-//! Shows the demonstration's progress: on a terminal a few lines that are updated in place, elsewhere one line after
-//! the other.
+//! Shows the demonstration's progress: on a terminal it updates a few lines in place, and otherwise it prints a line
+//! for each update.
 
 use mechi_model::cache::{Cache, ReflectorCache as _};
 use mechi_model::keys;
@@ -15,7 +15,7 @@ const BAR_WIDTH: usize = 40;
 /// The shortest time between two updates on a terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The shortest time between two lines elsewhere.
+/// The shortest time between two lines if the output is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What is shown in place of the leader of an election that has none.
@@ -166,10 +166,10 @@ impl View {
     /// Moves the cursor up to the last panel and overwrites it, erasing the rest of each line.
     fn redraw(&mut self, panel: &str) {
         let cursor_up = if self.line_count > 0 { format!("\x1b[{}A", self.line_count) } else { String::new() };
-        let erasing_panel = panel.replace('\n', "\x1b[K\n");
+        let lines_with_erase = panel.replace('\n', "\x1b[K\n");
         self.line_count = panel.lines().count();
 
         let mut stdout = std::io::stdout();
-        let _ = write!(stdout, "{cursor_up}{erasing_panel}").and_then(|()| stdout.flush());
+        let _ = write!(stdout, "{cursor_up}{lines_with_erase}").and_then(|()| stdout.flush());
     }
 }
