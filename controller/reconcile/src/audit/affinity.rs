@@ -85,7 +85,7 @@ impl AntiAffinities {
             self.excusing_changes.remove(&change.key);
             return;
         };
-        if change.old.as_ref().and_then(Appearance::of) != Appearance::of(new) {
+        if change.old.as_ref().and_then(AffinityInputs::of) != AffinityInputs::of(new) {
             self.excusing_changes.insert(change.key.clone(), revision);
         }
     }
@@ -163,16 +163,20 @@ impl<'a> Bind<'a> {
 
 /// The parts of a running pod, a node or a namespace that can affect an anti-affinity.
 #[derive(PartialEq)]
-struct Appearance<'a> {
+struct AffinityInputs<'a> {
     created: Revision,
     labels: &'a Labels,
 }
 
-impl<'a> Appearance<'a> {
+impl<'a> AffinityInputs<'a> {
     /// `None` for any other object.
     fn of(object: &'a Object) -> Option<Self> {
-        let is_visible = matches!(object, Object::Node(_) | Object::Namespace(_)) || as_running(object).is_some();
-        let meta = object.meta().filter(|_| is_visible)?;
+        let is_relevant = matches!(object, Object::Node(_) | Object::Namespace(_)) || as_running(object).is_some();
+        if !is_relevant {
+            return None;
+        }
+
+        let meta = object.meta()?;
         Some(Self { created: object.created(), labels: &meta.labels })
     }
 }

@@ -84,8 +84,9 @@ fn check_author_leads(cache: &Cache, overwritten: &Overwritten, node: &str, viol
     let Some(token) = stamp.get("token") else { return };
     let component = stamp["component"].as_str().unwrap_or_default();
 
-    let present_token = cache.coord(&keys::election(component)).map(|election| election.created);
-    let valid_token = overwritten.tokens.get(component).copied().or(present_token);
+    let current_token = cache.coord(&keys::election(component)).map(|election| election.created);
+    // If this revision has changed the election's key, the token from before the change counts.
+    let valid_token = overwritten.tokens.get(component).copied().or(current_token);
     if token.as_i64() != valid_token {
         let text = format!("{component} wrote under token {token}, and the token was {valid_token:?}");
         violations.report("S3", &keys::alloc(node), text);

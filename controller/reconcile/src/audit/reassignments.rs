@@ -24,7 +24,8 @@ impl Reassignments {
     /// Removes the violations that earlier reassignments excuse.
     pub(super) fn excuse(&self, violations: &mut Violations) {
         violations.list.retain(|violation| {
-            !COUNTING_RULES.contains(&violation.rule) || !self.excused_owners.contains(&violation.key)
+            let is_excused = COUNTING_RULES.contains(&violation.rule) && self.excused_owners.contains(&violation.key);
+            !is_excused
         });
     }
 

@@ -23,7 +23,7 @@ struct Owner<'a> {
 
 pub(super) fn check(cache: &Cache, changes: &Changes, violations: &mut Violations) {
     // One revision may change many dependents of an owner. Collect the owners first, so that each is checked once.
-    let mut creating_sets = BTreeSet::new();
+    let mut sets_with_new_pods = BTreeSet::new();
     let mut growing_deployments = BTreeSet::new();
 
     for change in &changes.objects {
@@ -36,13 +36,13 @@ pub(super) fn check(cache: &Cache, changes: &Changes, violations: &mut Violation
 
         let owner = Owner { namespace: &meta.namespace, name: &controller.name, uid: &controller.uid };
         if is_created && change.key.kind == Kind::Pod {
-            creating_sets.insert(owner);
+            sets_with_new_pods.insert(owner);
         } else if asks_for_more_pods(cache, change) {
             growing_deployments.insert(owner);
         }
     }
 
-    for set in creating_sets {
+    for set in sets_with_new_pods {
         check_no_surplus(cache, &set, violations);
     }
     for deployment in growing_deployments {

@@ -80,7 +80,7 @@ impl Rollouts {
     pub(super) fn begin(cache: &Cache) -> Self {
         let mut rollouts = Self::default();
         for (_, pod) in cache.keys(Kind::Pod) {
-            rollouts.count(pod, 1);
+            rollouts.add_to_counts(pod, 1);
         }
         rollouts
     }
@@ -89,10 +89,10 @@ impl Rollouts {
     pub(super) fn check(&mut self, cache: &Cache, changes: &Changes, violations: &mut Violations) {
         for change in &changes.objects {
             if let Some(old) = &change.old {
-                self.count(old, -1);
+                self.add_to_counts(old, -1);
             }
             if let Some(new) = &change.new {
-                self.count(new, 1);
+                self.add_to_counts(new, 1);
             }
         }
 
@@ -102,7 +102,7 @@ impl Rollouts {
     }
 
     /// Changes the counts of an object's ReplicaSet, if the object is an active pod of one.
-    fn count(&mut self, object: &Object, difference: i64) {
+    fn add_to_counts(&mut self, object: &Object, difference: i64) {
         let Some(replica) = Replica::of(object) else { return };
 
         let count = self.pod_counts.entry(replica.set_uid.to_owned()).or_default();
@@ -160,11 +160,11 @@ impl Rollouts {
             let count = self.pod_counts.get(&set.metadata.uid).copied().unwrap_or_default();
             census.ready += count.ready;
 
-            let has_present_size =
+            let is_scaled_for_current_size =
                 set.desired_replicas() == 0 || set.metadata.annotations.get(DESIRED_REPLICAS) == Some(&deployment_size);
             let has_surplus = count.active > set.desired_replicas().into();
             let is_status_right = i64::from(set.status.ready_replicas) == count.ready;
-            census.is_settled &= has_present_size && !has_surplus && is_status_right;
+            census.is_settled &= is_scaled_for_current_size && !has_surplus && is_status_right;
         }
         census
     }

@@ -32,7 +32,7 @@ pub(super) fn earlier_state(change: &Change) -> Option<&Object> {
 
 /// The object that a change creates, if any. It may replace an object of the same name.
 pub(super) fn created_object(change: &Change) -> Option<&Object> {
-    change.new.as_ref().filter(|_| earlier_state(change).is_none())
+    if earlier_state(change).is_some() { None } else { change.new.as_ref() }
 }
 
 /// The pod that begins to terminate with a change, if its condition `DisruptionTarget` gives this reason.

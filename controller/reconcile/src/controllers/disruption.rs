@@ -152,7 +152,7 @@ fn total_scale(cache: &Cache, namespace: &str, pods: &[&Stored<Pod>]) -> Result<
             continue;
         }
 
-        let workload = deployment_above(cache, namespace, controller).unwrap_or(controller);
+        let workload = controlling_deployment(cache, namespace, controller).unwrap_or(controller);
         let Some(replicas) = desired_replicas(cache, namespace, workload)? else {
             return Err(format!("found no controllers for pod {:?}", pod.metadata.name));
         };
@@ -164,7 +164,7 @@ fn total_scale(cache: &Cache, namespace: &str, pods: &[&Stored<Pod>]) -> Result<
 }
 
 /// If `owner` is a ReplicaSet, returns the Deployment that controls it.
-fn deployment_above<'a>(cache: &'a Cache, namespace: &str, owner: &OwnerReference) -> Option<&'a OwnerReference> {
+fn controlling_deployment<'a>(cache: &'a Cache, namespace: &str, owner: &OwnerReference) -> Option<&'a OwnerReference> {
     if owner.kind != "ReplicaSet" {
         return None;
     }

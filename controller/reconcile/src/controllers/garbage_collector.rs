@@ -42,7 +42,7 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     let Some(meta) = object.meta() else { return Plan::default() };
 
     let subject = Subject { cache, now, key, object, meta };
-    if meta.is_terminating() { subject.run_finalizers() } else { Plan::writing(subject.follow_owners()) }
+    if meta.is_terminating() { subject.run_finalizers() } else { Plan::writing(subject.handle_lost_owners()) }
 }
 
 /// The object that is reconciled.
@@ -94,7 +94,7 @@ impl Subject<'_> {
         match (finalizer, self.key.resource()) {
             (ORPHAN, _) => self.orphan_dependents(),
             (FOREGROUND, _) => self.await_dependents(),
-            (CLEANUP, DEFINITIONS) => self.empty_crd(),
+            (CLEANUP, DEFINITIONS) => self.delete_crd_resources(),
             (CLAIM_PROTECTION, CLAIMS) => self.protect_claim(),
             (VOLUME_PROTECTION, VOLUMES) => self.protect_volume(),
             // The finalizer belongs to another controller.
@@ -133,7 +133,7 @@ impl Subject<'_> {
 
     /// Deletes the custom resources of a CRD, and then waits for their dependents. Without the CRD, the collector could
     /// not look up the owners of these dependents, and would never delete them.
-    fn empty_crd(&self) -> Progress {
+    fn delete_crd_resources(&self) -> Progress {
         if has_resources(self.cache, self.key) {
             return delete_resources(self.cache, self.key, self.now).map_or(Progress::AwaitTrigger, Progress::Step);
         }
@@ -195,7 +195,7 @@ enum Owner {
 impl Subject<'_> {
     /// Deletes the object if all of its owners are gone or waiting for it to go. If only some are, it removes the
     /// references to those owners.
-    fn follow_owners(&self) -> Option<Txn> {
+    fn handle_lost_owners(&self) -> Option<Txn> {
         let mut lost_uids = Vec::new();
         let mut guards = Txn::new();
         let mut is_awaited = false;

@@ -43,7 +43,7 @@ fn create_default_account(cache: &Cache, namespace: &Namespace, now: Now) -> Opt
     writes::create(cache, ACCOUNTS, account, &meta.uid, now).ok()
 }
 
-/// Deletes some objects of a namespace. `None` if all that may be deleted now are terminating already.
+/// Deletes some objects of a namespace. `None` if there is nothing more to delete for now.
 fn delete_contents(cache: &Cache, namespace: &ObjectKey, now: Now) -> Option<Txn> {
     // Delete the pods first, and nothing else until they are gone: a running pod may depend on other objects, such as
     // its NetworkPolicy.

@@ -45,9 +45,9 @@ fn admit_service_account(cache: &Cache, pod: &mut Value) -> Result<(), String> {
     let name = account::name(pod);
     let service_account = cache.view_named(ACCOUNTS, namespace, name);
 
-    // Allow a missing account if it is `default`, which is created shortly after its namespace, or if no API server has
-    // ever run through which it could be created. An API server creates the priority classes, so we use them to detect
-    // one.
+    // The account `default` may be missing, since it is created shortly after its namespace. Any account may be missing
+    // if no API server has ever run, since users then had no way to create it. An API server creates the priority
+    // classes, so their presence shows that one has run.
     let has_api_server = cache.keys_of(PRIORITIES).next().is_some();
     if service_account.is_none() && name != "default" && has_api_server {
         return Err(format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"));

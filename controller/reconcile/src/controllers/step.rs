@@ -44,7 +44,7 @@ pub(super) struct Step<'a> {
     txn: Txn,
 }
 
-/// What a step that changes only dependents does with their owner.
+/// What the transaction does with the owner if only its dependents change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UnchangedOwner {
     Rewrite,
@@ -182,6 +182,7 @@ impl Step<'_> {
         let seed = fnv(self.owner.meta.uid.bytes()) as i64;
         let name = |round| generated(prefix, attempt(seed, self.owner.modified, position + round * REPLICA_BATCH_MAX));
         let is_free = |name: &String| self.cache.get::<Pod>(self.owner.key.namespace(), name).is_none();
+        // If all these names are taken, return an untested one. The creation reports it if that is taken, too.
         (1..REPLICA_BATCH_MAX).map(name).find(is_free).unwrap_or_else(|| name(0))
     }
 }

@@ -106,7 +106,7 @@ struct KnownEvent {
     modified: Revision,
     /// Whether it is in the queue of waiting events.
     is_waiting: bool,
-    /// How often writing its present state has failed.
+    /// How many times writing its present state has failed.
     failed_writes: usize,
     /// The recorder's `report_count` at its last report.
     last_report: u64,
@@ -255,7 +255,7 @@ impl Recorder {
             let Some(event_key) = self.waiting.pop_front() else { break };
             let known = self.known.get_mut(&event_key).expect("a waiting event is never forgotten");
 
-            // An event that is too large by itself is sent alone, and dropped when that has failed often enough.
+            // An event that is too large by itself is sent alone, and dropped after `EVENT_TRIES_MAX` failures.
             let write = known.write(lease);
             if !txn.is_empty() && !txn.fits_with(&write) {
                 self.waiting.push_front(event_key);

@@ -156,7 +156,7 @@ impl Attempt<'_> {
         let pending = self.pending;
         let table = &self.cache.table;
         let reasons = table.reasons(&pending.pod.spec, &profile.needs);
-        let summary = filter::sentence_with(table.len(), &reasons, obstacles);
+        let summary = filter::sentence_with_obstacles(table.len(), &reasons, obstacles);
 
         match victims::select(self.cache, &pending.pod, &profile.needs, constraints, pending.seed()) {
             // The pods in the batch are not in flight yet, so their nodes still look idle. The batch must go first.
@@ -184,7 +184,8 @@ impl Attempt<'_> {
     /// Marks the pod as unschedulable for a cause that does not depend on the node.
     fn mark_unschedulable_everywhere(self, wait: &Wait) -> ControlFlow<()> {
         let message = message_for_all_nodes(self.cache, &wait.cause);
-        self.mark_unschedulable(message, filter::STORAGE, wait.nomination)
+        let helpful_changes = filter::STORAGE;
+        self.mark_unschedulable(message, helpful_changes, wait.nomination)
     }
 
     /// Writes to the pod's status why it waits, and sets it aside until a change of a kind in the bit set

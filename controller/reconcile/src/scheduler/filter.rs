@@ -164,11 +164,11 @@ pub fn keeps_out(spec: &PodSpec, node: &Node) -> Option<Reason> {
 
 /// Kubernetes' message for an unschedulable pod, with the number of nodes for each reason.
 pub fn sentence(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String {
-    sentence_with(nodes, reasons, &BTreeMap::new())
+    sentence_with_obstacles(nodes, reasons, &BTreeMap::new())
 }
 
 /// Like [`sentence`], but also lists the number of nodes that each obstacle rules out.
-pub(super) fn sentence_with(
+pub(super) fn sentence_with_obstacles(
     nodes: usize,
     reasons: &BTreeMap<Reason, usize>,
     obstacles: &BTreeMap<Obstacle, usize>,

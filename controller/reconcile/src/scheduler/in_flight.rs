@@ -77,7 +77,7 @@ impl Scheduler {
                 return Some(txn);
             }
             Ok(Outcome::Committed(revision)) => {
-                self.committed(cache, &mut in_flight.batch);
+                self.on_committed(cache, &mut in_flight.batch);
                 Response { is_committed: true, visible_at: revision }
             }
             Ok(Outcome::Refused { revision, .. }) => {
@@ -102,7 +102,7 @@ impl Scheduler {
         None
     }
 
-    fn committed(&mut self, cache: &mut SchedulerCache, batch: &mut Batch) {
+    fn on_committed(&mut self, cache: &mut SchedulerCache, batch: &mut Batch) {
         self.counters.committed += 1;
         for event in batch.events.drain(..) {
             self.record(event);
@@ -157,7 +157,7 @@ impl Scheduler {
             }
 
             let is_pending = cache.waiting(&pod.key).is_some_and(|stored| stored.created == pod.created);
-            if !is_pending || !self.is_queued(pod) {
+            if !is_pending || !self.is_known_to_queues(pod) {
                 continue;
             }
             if has_preempted {
@@ -202,7 +202,7 @@ impl Scheduler {
     /// Forgets the transactions in flight, when the leadership is lost or won. Their pods are queued again.
     pub fn reset(&mut self, cache: &mut SchedulerCache) {
         if let Some(preemption) = self.preemption.take()
-            && self.is_queued(&preemption.pod)
+            && self.is_known_to_queues(&preemption.pod)
         {
             self.queues.requeue(&preemption.pod.key);
         }
@@ -210,7 +210,7 @@ impl Scheduler {
         for in_flight in std::mem::take(&mut self.in_flight).into_values() {
             for pod in &in_flight.batch.pods {
                 cache.forget(pod);
-                if self.is_queued(pod) {
+                if self.is_known_to_queues(pod) {
                     self.queues.requeue(&pod.key);
                 }
             }
@@ -225,7 +225,7 @@ impl Scheduler {
     }
 
     /// Whether the queues know this pod, rather than a different pod with the same name.
-    fn is_queued(&self, pod: &PodId) -> bool {
+    fn is_known_to_queues(&self, pod: &PodId) -> bool {
         self.queues.get(&pod.key).is_some_and(|waiting| waiting.created == pod.created)
     }
 }

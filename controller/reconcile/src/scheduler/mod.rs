@@ -219,9 +219,9 @@ impl Scheduler {
     }
 
     fn may_begin_batch(&self) -> bool {
-        let is_locked = self.in_flight.values().any(|in_flight| in_flight.batch.spans_nodes);
+        let has_spanning_batch = self.in_flight.values().any(|in_flight| in_flight.batch.spans_nodes);
         let unanswered = self.in_flight.values().filter(|in_flight| in_flight.response.is_none()).count();
-        self.preemption.is_none() && !is_locked && unanswered < IN_FLIGHT_MAX
+        self.preemption.is_none() && !has_spanning_batch && unanswered < IN_FLIGHT_MAX
     }
 
     /// The victims that the caller has to read from the store for [`Scheduler::preempt`]. Until then no pod is placed.

@@ -119,10 +119,10 @@ fn score_spread(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, nodes:
         return None;
     }
 
-    let pods_around = |&node: &NodeIndex| -> Option<i64> {
+    let pods_in_same_domains = |&node: &NodeIndex| -> Option<i64> {
         spreads.iter().map(|spread| spread.domains.of(node).map(|domain| spread.counts[domain])).sum()
     };
-    let counts: Vec<Option<i64>> = nodes.iter().map(pods_around).collect();
+    let counts: Vec<Option<i64>> = nodes.iter().map(pods_in_same_domains).collect();
 
     // A node that lacks a topology key is worse than all others.
     let worst = counts.iter().flatten().max().map_or(0, |most| most + 1);
@@ -135,10 +135,10 @@ fn score_replicas(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIn
 
     let mut by_node = vec![0; cache.table.index_end()];
     for (node, count) in replicas {
-        by_node[node.position()] = count.future();
+        by_node[node.position()] = count.active_or_nominated();
     }
     let zones = cache.table.domains(ZONE);
-    let by_zone = zones.sums(replicas.iter().map(|(&node, count)| (node, count.future())));
+    let by_zone = zones.sums(replicas.iter().map(|(&node, count)| (node, count.active_or_nominated())));
 
     // The nodes without a zone count as one zone. Otherwise they would escape the penalty for a crowded zone, and
     // attract too many replicas.

@@ -53,7 +53,7 @@ impl Profile {
     }
 }
 
-/// A field of a pod's spec that the struct lacks; null if it is not set.
+/// A field of a pod's spec that `PodSpec` keeps as raw JSON; null if it is not set.
 pub(super) fn spec_field<'a>(pod: &'a Pod, name: &str) -> &'a Value {
     pod.spec.extra.get(name).unwrap_or(&Value::Null)
 }
@@ -74,7 +74,7 @@ pub(super) fn claim_name(pod: &Pod, volume: &Value) -> Option<String> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Term {
     pub(crate) effect: Effect,
-    /// The label that divides the nodes into domains: nodes with the same value are together.
+    /// The label that divides the nodes into domains: nodes with the same value form one domain.
     pub(crate) topology_key: String,
     selector: Selector,
     /// The term selects pods in these namespaces, and in those that `namespace_selector` matches.

@@ -87,12 +87,14 @@ impl Queues {
         }
 
         self.remove(key);
+        // `InFlight` stands for "in no queue" until `move_to` has queued the pod.
         self.pods.insert(key.clone(), Waiting { created, priority, failures: 0, position: Position::InFlight });
         self.move_to(key, Position::Active);
     }
 
     /// Removes a pod that is not pending any more.
     pub fn remove(&mut self, key: &ObjectKey) {
+        // This takes the pod out of its queue.
         self.move_to(key, Position::InFlight);
         self.pods.remove(key);
         self.missed_changes.remove(key);

@@ -98,21 +98,21 @@ fn count_one(
     // A nominated pod may never be bound, so it does not raise the minimum.
     let active_pods = domains.sums(pods.iter().map(|&(node, count)| (node, count.active.into())));
     let eligible_nodes = domains.sums(cache.table.indexes().filter(|&node| is_eligible(node)).map(|node| (node, 1)));
-    let minimum = emptiest_domain(&active_pods, &eligible_nodes, constraint.int("minDomains"));
+    let minimum = pods_in_emptiest_domain(&active_pods, &eligible_nodes, constraint.int("minDomains"));
 
     // The pod adds to its domain only if the constraint selects it.
     let own_count = i64::from(selected.selector.matches(&profile.labels));
     Spread {
         selected,
         domains: domains.clone(),
-        counts: domains.sums(pods.iter().map(|&(node, count)| (node, count.future()))),
+        counts: domains.sums(pods.iter().map(|&(node, count)| (node, count.active_or_nominated()))),
         count_max: minimum + constraint.int("maxSkew") - own_count,
     }
 }
 
 /// The number of pods in the emptiest domain that has an eligible node. If fewer than `min_domains` domains have such a
 /// node, the missing domains count as empty.
-fn emptiest_domain(pods: &[i64], eligible_nodes: &[i64], min_domains: i64) -> i64 {
+fn pods_in_emptiest_domain(pods: &[i64], eligible_nodes: &[i64], min_domains: i64) -> i64 {
     let eligible: Vec<i64> =
         pods.iter().zip(eligible_nodes).filter(|(_, nodes)| **nodes > 0).map(|(pods, _)| *pods).collect();
     if (eligible.len() as i64) < min_domains {

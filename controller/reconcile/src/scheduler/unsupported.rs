@@ -9,7 +9,7 @@ use mechi_model::types::fields;
 use mechi_model::types::pod::Pod;
 use serde_json::{Value, json};
 
-/// Fields of a pod's spec.
+/// The fields of a pod's spec that the scheduler cannot honour.
 const UNSUPPORTED_FIELDS: [&str; 2] = ["resourceClaims", "schedulingGroup"];
 
 /// The types of inline volumes that restrict which nodes can attach the disk, or how many pods can share it.

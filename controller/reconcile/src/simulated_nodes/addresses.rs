@@ -72,7 +72,7 @@ impl Addresses {
     }
 
     /// Whether an object has to give up the address that it shows, since an older one has it.
-    pub(super) fn is_taken(&self, key: &ObjectKey, address: Ipv4Addr) -> bool {
+    pub(super) fn has_older_holder(&self, key: &ObjectKey, address: Ipv4Addr) -> bool {
         self.holders.get(&address).and_then(BTreeSet::first).is_some_and(|oldest| oldest.key != *key)
     }
 
@@ -80,7 +80,7 @@ impl Addresses {
     pub(super) fn assign(&mut self, key: &ObjectKey, created: Revision) -> Ipv4Addr {
         if let Some(current) = self.by_object.get(key)
             && current.created == created
-            && !self.is_taken(key, current.address)
+            && !self.has_older_holder(key, current.address)
         {
             return current.address;
         }

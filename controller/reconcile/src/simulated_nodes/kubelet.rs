@@ -29,7 +29,7 @@ impl From<Option<Txn>> for NextStep {
 /// When a pod's next stage is due.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
-    /// Tells the pod from a later one of the same name.
+    /// Distinguishes the pod from a later one of the same name.
     pod_created: Revision,
     stage: Stage,
     due_ms: u64,

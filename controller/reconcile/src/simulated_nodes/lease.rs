@@ -82,7 +82,10 @@ pub(super) fn renew(
         lease = old.object.clone();
         fill_in(&mut lease, node, schedule, now);
         let no_subresource = "";
-        write::update(&resource, no_subresource, &old, &mut lease, &no_rules).ok()??
+        let Ok(Some(change)) = write::update(&resource, no_subresource, &old, &mut lease, &no_rules) else {
+            return None;
+        };
+        change
     } else {
         let metadata = json!({"name": name, "namespace": NAMESPACE});
         lease = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": metadata});

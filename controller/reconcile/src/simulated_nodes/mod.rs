@@ -212,8 +212,8 @@ impl Fleet {
     /// such node.
     pub fn kill(&mut self, name: &str) -> Option<Txn> {
         let was_alive = self.nodes.remove(name).is_some();
-        let was_to_return = self.outages.remove(name).is_some();
-        (was_alive || was_to_return).then(|| Txn::new().delete(keys::heartbeat(name)))
+        let was_in_outage = self.outages.remove(name).is_some();
+        (was_alive || was_in_outage).then(|| Txn::new().delete(keys::heartbeat(name)))
     }
 
     /// As [`Fleet::kill`], but the node returns at `until_ms` and continues with its pods; `None` if it is dead

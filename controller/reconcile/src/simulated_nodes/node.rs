@@ -95,7 +95,8 @@ pub(super) fn adopt(node: &Stored<Node>, template: &NodeTemplate, addresses: &mu
 /// Writes that a node is ready, and gives it a new address if an older object has the same address; `None` if neither
 /// is needed.
 pub(super) fn report_status(node: &Stored<Node>, addresses: &mut Addresses, now: Time) -> Option<Txn> {
-    let has_duplicate = addresses::of_node(node).is_some_and(|address| addresses.is_taken(&node.key(), address));
+    let has_duplicate =
+        addresses::of_node(node).is_some_and(|address| addresses.has_older_holder(&node.key(), address));
     if node.is_ready() && !has_duplicate {
         return None;
     }

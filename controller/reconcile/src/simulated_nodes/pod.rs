@@ -51,7 +51,7 @@ pub(super) fn fail_for_invalid_script(pod: &Stored<Pod>, message: &str, now: Tim
 /// Gives a pod a new address if an older object has the same address; `None` if there is no such conflict.
 pub(super) fn replace_duplicate_address(pod: &Stored<Pod>, cache: &Cache, addresses: &mut Addresses) -> Option<Txn> {
     let address = addresses::parse(&pod.status.pod_ip)?;
-    if uses_host_network(pod) || !addresses.is_taken(&pod.key(), address) {
+    if uses_host_network(pod) || !addresses.has_older_holder(&pod.key(), address) {
         return None;
     }
     update_status(pod, |updated| assign_addresses(updated, pod.created, cache, addresses))

@@ -45,6 +45,7 @@ pub(super) fn set_revision(set: &mut ReplicaSet, revision: i64) {
         Some(earlier) => format!("{earlier},{former}"),
         None => former,
     };
+    // Drop the oldest revisions until the list fits.
     let mut newest = history.as_str();
     while newest.len() > REVISION_HISTORY_BYTES_MAX {
         newest = newest.split_once(',').map_or("", |(_, rest)| rest);

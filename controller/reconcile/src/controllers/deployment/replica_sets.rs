@@ -71,8 +71,8 @@ impl<'a> ReplicaSets<'a> {
         // A rollback reuses an earlier ReplicaSet, which still has its old revision number.
         let next_revision = self.highest_old_revision().saturating_add(1);
         let has_highest_revision = revision(new) >= next_revision;
-        let has_same_delay = new.spec.min_ready_seconds == deployment.spec.min_ready_seconds;
-        if has_highest_revision && has_same_delay && annotations::has_inherited(new, deployment) {
+        let has_same_min_ready = new.spec.min_ready_seconds == deployment.spec.min_ready_seconds;
+        if has_highest_revision && has_same_min_ready && annotations::has_inherited(new, deployment) {
             return None;
         }
 
@@ -80,7 +80,7 @@ impl<'a> ReplicaSets<'a> {
         if !has_highest_revision {
             annotations::set_revision(&mut updated, next_revision);
         }
-        if !has_same_delay {
+        if !has_same_min_ready {
             updated.spec.min_ready_seconds = deployment.spec.min_ready_seconds;
             updated.metadata.generation += 1;
         }
@@ -109,7 +109,7 @@ pub(super) fn is_empty(set: &ReplicaSet) -> bool {
     set.desired_replicas() == 0 && set.status.replicas == 0
 }
 
-/// The nearest number of pods that a field such as `replicas` can hold.
+/// Clamps a number of pods to the range of a field such as `replicas`.
 pub(super) fn clamp_replicas(pods: i64) -> i32 {
     pods.max(0).try_into().unwrap_or(i32::MAX)
 }
@@ -227,7 +227,7 @@ fn is_same_template(left: &PodTemplateSpec, right: &PodTemplateSpec) -> bool {
         labels
     };
 
-    // The first comparison saves the copies in the usual case.
+    // Filling in the defaults needs copies, so compare the stored specs first.
     let is_same_spec = left.spec == right.spec || with_defaults(&left.spec) == with_defaults(&right.spec);
     is_same_spec
         && left.metadata.annotations == right.metadata.annotations

@@ -196,6 +196,7 @@ fn distribute_proportionally<'a>(
         let proportional_size =
             (size(set) * i64::from(clamp_replicas(pods_max)) + former_pods_max / 2) / former_pods_max;
 
+        // No ReplicaSet moves against the overall direction, or by more than is left to distribute.
         let change = (proportional_size - size(set)).clamp(difference.min(0), difference.max(0));
         sizes.push(size(set) + change);
         difference -= change;

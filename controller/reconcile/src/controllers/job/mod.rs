@@ -69,8 +69,8 @@ pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
 
 /// The condition Complete or Failed of a finished Job.
 pub(crate) fn final_condition(job: &Value) -> Option<&Value> {
-    let outcome = Outcome::ALL.into_iter().find(|outcome| has_condition(job, outcome.final_type()))?;
-    Some(job.condition(outcome.final_type()))
+    let outcome = Outcome::ALL.into_iter().find(|outcome| has_condition(job, outcome.final_condition_type()))?;
+    Some(job.condition(outcome.final_condition_type()))
 }
 
 /// Advances a Job that has not finished.
@@ -89,7 +89,7 @@ fn run(step: &mut Step<'_>) {
     if let Some(outcome) = Outcome::announced_in(job) {
         wind_down(step, &mut pods, outcome);
     } else if let Some(verdict) = verdict::decide(step, &tally, &pods.active) {
-        set_condition(step, verdict.outcome.announcing_type(), true, verdict.reason, &verdict.message);
+        set_condition(step, verdict.outcome.announcing_condition_type(), true, verdict.reason, &verdict.message);
     } else if !step.has_writes() {
         sync_suspension(step);
         scaling::scale(step, &tally, &mut pods);
@@ -152,10 +152,10 @@ fn wind_down(step: &mut Step<'_>, pods: &mut JobPods<'_>, outcome: Outcome) {
 
 /// Sets the final condition, with the reason and the message of the announcement.
 fn finish(step: &mut Step<'_>, outcome: Outcome) {
-    let announcement = step.owner.object.condition(outcome.announcing_type());
+    let announcement = step.owner.object.condition(outcome.announcing_condition_type());
     let reason = announcement.text("reason");
     let message = announcement.text("message");
-    set_condition(step, outcome.final_type(), true, reason, message);
+    set_condition(step, outcome.final_condition_type(), true, reason, message);
 
     match outcome {
         Outcome::Success => {

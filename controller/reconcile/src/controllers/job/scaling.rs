@@ -14,7 +14,7 @@ use mechi_model::types::time::Time;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The pod annotation that says how often the pod's index has failed before.
+/// The pod annotation that says how many times the pod's index has failed before.
 const INDEX_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
 
 /// Deletes surplus pods, or else creates missing ones.
@@ -40,6 +40,7 @@ pub(super) fn scale(step: &mut Step<'_>, tally: &Tally, pods: &mut JobPods<'_>) 
     // A failure delays new pods. With `backoffLimitPerIndex` it delays only its own index, and otherwise the whole Job.
     for (index, group) in backoff_groups(job, &pods.all) {
         if backoff_end(&group).is_some_and(|end| !step.has_reached(end)) {
+            // A group without an index delays the whole Job.
             let Some(index) = index else { return };
             busy_indexes.insert(index);
         }
@@ -105,7 +106,8 @@ fn backoff_groups<'a>(job: &Value, pods: &[&'a Stored<Pod>]) -> BTreeMap<Option<
 fn backoff_end(pods: &[&Pod]) -> Option<Time> {
     let end_times = |phase| pods.iter().filter(move |pod| pod.status.phase == phase).filter_map(|pod| end_time(pod));
     let last_success = end_times("Succeeded").max();
-    let failures: Vec<Time> = end_times("Failed").filter(|&time| Some(time) > last_success).collect();
+    let failures: Vec<Time> =
+        end_times("Failed").filter(|&time| last_success.is_none_or(|success| time > success)).collect();
     let last_failure = *failures.iter().max()?;
 
     // The bound on the shift only prevents an overflow.

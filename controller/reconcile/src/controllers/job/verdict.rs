@@ -24,11 +24,11 @@ impl Outcome {
 
     /// The outcome that a Job's conditions announce.
     pub(super) fn announced_in(job: &Value) -> Option<Self> {
-        Self::ALL.into_iter().find(|outcome| has_condition(job, outcome.announcing_type()))
+        Self::ALL.into_iter().find(|outcome| has_condition(job, outcome.announcing_condition_type()))
     }
 
     /// The type of the condition that announces the outcome while pods may still run.
-    pub(super) fn announcing_type(self) -> &'static str {
+    pub(super) fn announcing_condition_type(self) -> &'static str {
         match self {
             Self::Failure => "FailureTarget",
             Self::Success => "SuccessCriteriaMet",
@@ -36,7 +36,7 @@ impl Outcome {
     }
 
     /// The type of the condition of a finished Job.
-    pub(super) fn final_type(self) -> &'static str {
+    pub(super) fn final_condition_type(self) -> &'static str {
         match self {
             Self::Failure => "Failed",
             Self::Success => "Complete",

@@ -84,7 +84,7 @@ struct NodeStep<'a> {
 impl NodeStep<'_> {
     /// Takes the first step that has something to write.
     fn run(&mut self) {
-        // Counting a zone reads all nodes, which a healthy node in an undisturbed zone does not need.
+        // `Zone::of` reads all nodes, so skip it for a healthy node in an undisturbed zone.
         let is_healthy = self.has_heartbeat && self.node.is_ready();
         let needs_zone = !is_healthy || zone::is_disrupted(self.cache, self.node);
         let zone = needs_zone.then(|| Zone::of(self.cache, self.node));
@@ -136,7 +136,7 @@ impl NodeStep<'_> {
 
     /// Stores the zone's state if it has changed.
     fn update_brake(&mut self, zone: &Zone) {
-        let Some(txn) = zone.store_state() else { return };
+        let Some(txn) = zone.state_txn() else { return };
         self.plan.txns.push(txn);
 
         if let Some(event) = zone.transition_event() {
@@ -155,14 +155,14 @@ impl NodeStep<'_> {
         }
 
         let now = self.now.time;
-        let next_turn = zone.last_taint().map_or(now, |last| Time(last.0 + EVICTION_SECONDS_MIN));
-        if now < next_turn {
-            return self.plan.requeue_at(self.now.ms_at(next_turn));
+        let next_taint_at = zone.last_taint().map_or(now, |last| Time(last.0 + EVICTION_SECONDS_MIN));
+        if now < next_taint_at {
+            return self.plan.requeue_at(self.now.ms_at(next_taint_at));
         }
 
         let mut updated = self.node.to_object();
         health::add_no_execute_taint(&mut updated, now);
-        self.write_node(updated, zone.store_taint_time(now));
+        self.write_node(updated, zone.taint_time_txn(now));
     }
 
     /// Whether a new leader's grace period still lasts. If so, the node is requeued for its end.

@@ -111,14 +111,14 @@ impl Zone {
         self.stored.tainted
     }
 
-    /// Stores the zone's actual state; `None` if the brake has it already.
-    pub(super) fn store_state(&self) -> Option<Txn> {
+    /// The transaction that stores the zone's actual state; `None` if the brake has it already.
+    pub(super) fn state_txn(&self) -> Option<Txn> {
         let actual = Brake { state: self.census.disruption(), stopped: self.stops_evictions, ..self.stored };
         (actual != self.stored).then(|| self.write(&actual))
     }
 
-    /// Stores that a node gets the NoExecute taint now.
-    pub(super) fn store_taint_time(&self, now: Time) -> Txn {
+    /// The transaction that records that a node gets the NoExecute taint now.
+    pub(super) fn taint_time_txn(&self, now: Time) -> Txn {
         assert!(!self.stored.stopped, "no node is tainted while the brake of {} is on", self.name);
         self.write(&Brake { tainted: Some(now), ..self.stored })
     }

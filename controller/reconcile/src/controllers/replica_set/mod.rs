@@ -274,7 +274,7 @@ fn scale_down(set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], surplus: usize,
     }
 }
 
-/// A pod's place in the order of deletion, as in Kubernetes. The fields are compared from the top, and the pod with the
+/// A pod's place in the order of deletion, as in Kubernetes. The fields are compared in order, and the pod with the
 /// lowest rank is deleted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DeletionRank<'a> {

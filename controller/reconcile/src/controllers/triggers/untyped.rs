@@ -16,29 +16,29 @@ use mechi_model::types::pod::Pod;
 use mechi_model::types::selector::Labels;
 
 /// A kind that a controller reconciles.
-struct Reconciled {
+struct ReconciledKind {
     reconciler: Reconciler,
     resource: &'static str,
     /// The kind's name in owner references. It is empty if changes of dependents do not concern the controller.
     owner_kind: &'static str,
 }
 
-const RECONCILED: [Reconciled; 9] = [
-    Reconciled { reconciler: Reconciler::Job, resource: JOBS, owner_kind: "Job" },
-    Reconciled { reconciler: Reconciler::CronJob, resource: CRON_JOBS, owner_kind: "CronJob" },
-    Reconciled { reconciler: Reconciler::StatefulSet, resource: STATEFUL_SETS, owner_kind: "StatefulSet" },
-    Reconciled { reconciler: Reconciler::DaemonSet, resource: DAEMON_SETS, owner_kind: "DaemonSet" },
-    Reconciled { reconciler: Reconciler::Endpoints, resource: SERVICES, owner_kind: "Service" },
-    Reconciled { reconciler: Reconciler::LoadBalancer, resource: SERVICES, owner_kind: "" },
-    Reconciled { reconciler: Reconciler::Volumes, resource: CLAIMS, owner_kind: "" },
-    Reconciled { reconciler: Reconciler::Volumes, resource: VOLUMES, owner_kind: "" },
-    Reconciled { reconciler: Reconciler::Disruption, resource: BUDGETS, owner_kind: "" },
+const RECONCILED_KINDS: [ReconciledKind; 9] = [
+    ReconciledKind { reconciler: Reconciler::Job, resource: JOBS, owner_kind: "Job" },
+    ReconciledKind { reconciler: Reconciler::CronJob, resource: CRON_JOBS, owner_kind: "CronJob" },
+    ReconciledKind { reconciler: Reconciler::StatefulSet, resource: STATEFUL_SETS, owner_kind: "StatefulSet" },
+    ReconciledKind { reconciler: Reconciler::DaemonSet, resource: DAEMON_SETS, owner_kind: "DaemonSet" },
+    ReconciledKind { reconciler: Reconciler::Endpoints, resource: SERVICES, owner_kind: "Service" },
+    ReconciledKind { reconciler: Reconciler::LoadBalancer, resource: SERVICES, owner_kind: "" },
+    ReconciledKind { reconciler: Reconciler::Volumes, resource: CLAIMS, owner_kind: "" },
+    ReconciledKind { reconciler: Reconciler::Volumes, resource: VOLUMES, owner_kind: "" },
+    ReconciledKind { reconciler: Reconciler::Disruption, resource: BUDGETS, owner_kind: "" },
 ];
 
 impl Triggers<'_> {
     /// Queues every object that these controllers reconcile.
     pub(super) fn review_untyped(&mut self) {
-        for kind in RECONCILED {
+        for kind in RECONCILED_KINDS {
             self.queue_all(kind.reconciler, kind.resource);
         }
     }
@@ -79,7 +79,7 @@ impl Triggers<'_> {
     /// Queues the changed object itself, and the objects that control it or did so before.
     fn queue_object_and_controllers(&mut self, change: AnyChange<'_>) {
         let key = change.key;
-        for kind in RECONCILED {
+        for kind in RECONCILED_KINDS {
             if kind.resource == key.resource() {
                 self.queue(kind.reconciler, key);
             }
@@ -182,7 +182,7 @@ impl Triggers<'_> {
     /// Queues the objects of a namespace after the namespace has changed or gained a ServiceAccount. Admission may now
     /// allow dependents that it refused before.
     fn admission_changed(&mut self, namespace: &str) {
-        for kind in RECONCILED {
+        for kind in RECONCILED_KINDS {
             for object in self.cache.views(kind.resource, namespace) {
                 self.queue(kind.reconciler, object.key);
             }

@@ -31,17 +31,17 @@ impl Count {
     }
 
     /// The pods that are on the node.
-    pub(in crate::scheduler) fn present(self) -> i64 {
+    pub(in crate::scheduler) fn active_or_terminating(self) -> i64 {
         i64::from(self.active + self.terminating)
     }
 
     /// The pods that will be on the node when the terminating ones have stopped.
-    pub(in crate::scheduler) fn future(self) -> i64 {
+    pub(in crate::scheduler) fn active_or_nominated(self) -> i64 {
         i64::from(self.active + self.nominated)
     }
 
     pub(in crate::scheduler) fn all(self) -> i64 {
-        self.present() + i64::from(self.nominated)
+        self.active_or_terminating() + i64::from(self.nominated)
     }
 }
 

@@ -47,15 +47,15 @@ impl Absent {
 impl Constraints {
     pub(super) fn new(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, volumes: Volumes) -> Self {
         let mut constraints = Self { volumes, checks: Vec::new() };
-        constraints.check_exclusive_claims(cache, profile);
-        constraints.check_spread(cache, pod, profile);
-        constraints.check_affinity(cache, profile);
-        constraints.check_anti_affinity(cache, profile);
-        constraints.check_anti_affinity_of_others(cache, profile);
+        constraints.add_exclusive_claims_checks(cache, profile);
+        constraints.add_spread_checks(cache, pod, profile);
+        constraints.add_affinity_checks(cache, profile);
+        constraints.add_anti_affinity_checks(cache, profile);
+        constraints.add_anti_affinity_of_others_checks(cache, profile);
         constraints
     }
 
-    fn check_exclusive_claims(&mut self, cache: &SchedulerCache, profile: &Profile) {
+    fn add_exclusive_claims_checks(&mut self, cache: &SchedulerCache, profile: &Profile) {
         let claims = &self.volumes.exclusive_claims;
         if !claims.is_empty() {
             let rule = Rule::ExclusiveClaims { namespace: profile.namespace.clone(), claims: claims.clone() };
@@ -63,14 +63,14 @@ impl Constraints {
         }
     }
 
-    fn check_spread(&mut self, cache: &mut SchedulerCache, pod: &Pod, profile: &Profile) {
+    fn add_spread_checks(&mut self, cache: &mut SchedulerCache, pod: &Pod, profile: &Profile) {
         for spread in spread::count(cache, pod, profile, Strictness::Hard) {
             let rule = Rule::Spread { selected: spread.selected, count_max: spread.count_max };
             self.checks.push(Check::new(rule, spread.domains, spread.counts));
         }
     }
 
-    fn check_affinity(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
+    fn add_affinity_checks(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
         let terms: Vec<Arc<Term>> = profile.terms_with(Effect::Attracts).cloned().collect();
         let selects_itself = terms.iter().all(|term| cache.objects.selects(term, profile));
 
@@ -84,14 +84,14 @@ impl Constraints {
         }
     }
 
-    fn check_anti_affinity(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
+    fn add_anti_affinity_checks(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
         for term in profile.terms_with(Effect::Repels) {
             let domains = cache.table.domains(&term.topology_key);
             self.checks.push(Check::count_pods(cache, Rule::AntiAffinity(term.clone()), domains));
         }
     }
 
-    fn check_anti_affinity_of_others(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
+    fn add_anti_affinity_of_others_checks(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
         let mut terms_by_topology_key = BTreeMap::<&str, Vec<Arc<Term>>>::new();
         for term in cache.peers.by_term.keys() {
             if term.effect == Effect::Repels && cache.objects.selects(term, profile) {
@@ -221,8 +221,8 @@ impl Rule {
     /// pods.
     fn counted(&self, count: Count) -> i64 {
         match self {
-            Self::Spread { .. } => count.future(),
-            Self::Affinity { .. } => count.present(),
+            Self::Spread { .. } => count.active_or_nominated(),
+            Self::Affinity { .. } => count.active_or_terminating(),
             Self::ExclusiveClaims { .. } | Self::AntiAffinity(_) | Self::AntiAffinityOfOthers(_) => count.all(),
         }
     }

@@ -268,7 +268,7 @@ impl Table {
     }
 }
 
-/// How well a node suits a pod. The fields are compared from the top, and the highest rank wins.
+/// How well a node suits a pod. The fields are compared in order, and the highest rank wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     score: i64,

@@ -108,7 +108,7 @@ struct Proposal<'a> {
     cost: Cost,
 }
 
-/// The harm of a preemption. The fields are compared from the top.
+/// The harm of a preemption. The fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
     highest_priority: Option<i32>,

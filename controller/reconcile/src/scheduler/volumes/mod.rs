@@ -39,7 +39,7 @@ const ZONE_LABELS: [[&str; 2]; 2] = [
     ["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"],
 ];
 
-/// Why a pod can go to no node, whatever the nodes are like.
+/// A reason for a pod to wait that does not depend on any node.
 pub(super) struct Wait {
     pub(super) cause: String,
     pub(super) nomination: Nomination,
@@ -103,9 +103,8 @@ impl Volumes {
 
         // Wait for the provisioner only once every claim has a node. If a claim still needs one, the pod is placed
         // again, and `add_claim` has restricted it to the node that was already selected.
-        if result.are_ready()
-            && let Some(node) = result.provisioning_node()
-        {
+        let every_claim_has_node = result.are_ready();
+        if every_claim_has_node && let Some(node) = result.provisioning_node() {
             return Err(Wait { cause: provisioning_message(node), nomination: Nomination::Keep });
         }
         Ok(result)
@@ -170,6 +169,7 @@ impl Volumes {
 
         for synonyms in ZONE_LABELS {
             for value in synonyms.iter().filter_map(|label| volume.at("metadata.labels")[label].as_str()) {
+                // A label lists several zones as `a__b`.
                 let zones: Vec<&str> = value.split("__").collect();
                 self.require(zone_terms(synonyms, &zones), Obstacle::VolumeZone);
             }
