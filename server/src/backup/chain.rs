@@ -35,7 +35,7 @@ pub struct Backup {
     pub start: Option<Point>,
     /// The last state that follows from `start` without a gap.
     pub end: Point,
-    /// The last state that any object names. In a complete backup, it is after `end` only if there is a flaw.
+    /// The newest state in any object's name. In a complete backup, it is after `end` only if there is a flaw.
     pub newest: Point,
     /// The last state that a member has proven.
     pub proven: Option<Point>,
@@ -238,7 +238,7 @@ impl Backup {
         usable_changes
     }
 
-    /// The number of chunks that the manifest's name demands; 0 without a manifest.
+    /// The number of chunks according to the manifest's name; 0 without a manifest.
     fn chunk_count(&self) -> u64 {
         match self.full.last() {
             Some(&Listed { object: Object::Full(_, count), .. }) => count,
@@ -365,7 +365,7 @@ impl Backup {
         self.needed().any(|listed| listed.object == object)
     }
 
-    /// The states that its objects name.
+    /// The states in the names of its objects.
     pub(super) fn points(&self) -> impl Iterator<Item = Point> {
         self.needed().chain(&self.redundant).filter_map(|listed| listed.object.point()).chain([self.newest])
     }
@@ -425,13 +425,13 @@ impl Backup {
 
     /// Removes a backup, and leaves foreign objects in its folder.
     pub(super) fn remove(target: &Target, folder: &str) -> Result<()> {
-        let mut own = target.list(folder)?.objects;
-        own.retain(|info| is_own_name(&info.name));
+        let mut own_objects = target.list(folder)?.objects;
+        own_objects.retain(|info| is_own_name(&info.name));
 
         // Remove the marks of proofs first, then the manifest, then the rest (the empty prefix). An interruption then
         // leaves a backup that looks whole or unfinished, but never damaged.
         for prefix in ["proven-", "full-", ""] {
-            let doomed = own.extract_if(.., |info| info.name.starts_with(prefix));
+            let doomed = own_objects.extract_if(.., |info| info.name.starts_with(prefix));
             let paths: Vec<_> = doomed.map(|info| format!("{folder}/{}", info.name)).collect();
             target.remove(&paths)?;
         }

@@ -20,7 +20,7 @@ use mechi_core::types::entry::Entry;
 /// The progress of combining in one backup.
 #[derive(Default)]
 pub(super) struct Combiner {
-    /// Objects that end before this entry are as large as they will get.
+    /// The first entry whose object may still be combined with others.
     first_growable: Index,
     /// The number of replaced objects that the target has refused to remove.
     unremoved_count: usize,

@@ -25,11 +25,11 @@ struct Span {
     end: Point,
 }
 
-/// Lists the backups of a cluster whose names are `wanted`, oldest first.
-pub fn list(target: &Target, cluster: &Cluster, wanted: impl Fn(&str) -> bool) -> Result<Vec<Backup>> {
+/// Lists the backups of a cluster whose names pass `is_wanted`, oldest first.
+pub fn list(target: &Target, cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Backup>> {
     let mut backups = Vec::new();
     for folder in cluster.folders(target)? {
-        if !wanted(base_name(&folder)) {
+        if !is_wanted(base_name(&folder)) {
             continue;
         }
 
@@ -41,13 +41,13 @@ pub fn list(target: &Target, cluster: &Cluster, wanted: impl Fn(&str) -> bool) -
     Ok(backups)
 }
 
-/// The backup with the most writes, among those that are or were complete. In a tie, an intact one wins.
+/// The backup with the highest raft index, among those whose full copy was completed. In a tie, an intact one wins.
 pub fn newest(backups: &[Backup]) -> Option<&Backup> {
     let complete = backups.iter().filter(|backup| backup.start.is_some() || backup.flaw.is_some());
     complete.max_by_key(|backup| (backup.newest.index, backup.flaw.is_none(), !backup.is_marked))
 }
 
-/// The gaps between the oldest and the newest state that the backups name.
+/// The gaps between the oldest and the newest state in the names of the backups' objects.
 pub fn gaps(backups: &[Backup]) -> Vec<Gap> {
     let Some(oldest) = backups.iter().filter_map(|backup| backup.start.or(backup.proven)).min() else {
         return Vec::new();

@@ -31,14 +31,14 @@ pub(super) struct Suspicions {
 }
 
 impl Suspicions {
-    /// Notes the damage that `error` describes, and returns whether it was first seen at least `apart` ago.
-    pub(super) fn confirms(&mut self, error: &anyhow::Error, apart: Duration) -> bool {
+    /// Notes the damage that `error` describes, and returns whether it was first seen at least `delay` ago.
+    pub(super) fn confirms(&mut self, error: &anyhow::Error, delay: Duration) -> bool {
         let suspect = match error.downcast_ref() {
             Some(DamageLocation { folder, object }) => Suspect::Object(folder.clone(), *object),
             None => Suspect::Flaw(format!("{error:#}")),
         };
 
-        let is_confirmed = self.first_seen.get(&suspect).is_some_and(|seen| seen.elapsed() >= apart);
+        let is_confirmed = self.first_seen.get(&suspect).is_some_and(|seen| seen.elapsed() >= delay);
         if is_confirmed {
             self.first_seen.remove(&suspect);
             return true;

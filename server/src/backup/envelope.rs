@@ -20,10 +20,10 @@ const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 32;
 
 // The offsets of the fields in the header.
-const FORMAT_AT: usize = 4;
-const IS_ENCRYPTED_AT: usize = 5;
-const LENGTH_AT: usize = 8;
-const SALT_AT: usize = 12;
+const FORMAT_OFFSET: usize = 4;
+const IS_ENCRYPTED_OFFSET: usize = 5;
+const LENGTH_OFFSET: usize = 8;
+const SALT_OFFSET: usize = 12;
 
 /// The size of a piece before compression. It is small, so that the thread can often yield to other work.
 const PIECE_BYTES: usize = 64 << 10;
@@ -51,12 +51,12 @@ pub(super) fn seal(path: &str, raw: &[u8], key: Option<&Key>) -> Result<Vec<u8>>
 
     let mut sealed = new_header(raw.len(), key.is_some())?;
     let sealer = Sealer::new(path, &sealed, key);
-    for number in 0..piece_count(raw.len()) {
+    for position in 0..piece_count(raw.len()) {
         give_way();
-        let start = number * PIECE_BYTES;
+        let start = position * PIECE_BYTES;
         let end = raw.len().min(start + PIECE_BYTES);
         let mut piece = lz4_flex::block::compress(&raw[start..end]);
-        sealer.seal(number, &mut piece);
+        sealer.seal(position, &mut piece);
 
         sealed.extend_from_slice(&(piece.len() as u32).to_le_bytes());
         sealed.extend_from_slice(&piece);
@@ -71,14 +71,14 @@ pub(super) fn open(path: &str, mut sealed: Vec<u8>, key: Option<&Key>) -> Result
     let sealer = Sealer::new(path, header, key);
 
     let mut raw = Vec::new();
-    for number in 0..piece_count(raw_bytes) {
+    for position in 0..piece_count(raw_bytes) {
         give_way();
         let (length, tail) = rest.split_first_chunk_mut::<4>().ok_or(OpenError::Truncated)?;
         let length = u32::from_le_bytes(*length) as usize;
         let (piece, tail) = tail.split_at_mut_checked(length).ok_or(OpenError::Truncated)?;
         rest = tail;
 
-        let packed = sealer.open(number, piece).ok_or(OpenError::DamagedPiece)?;
+        let packed = sealer.open(position, piece).ok_or(OpenError::DamagedPiece)?;
         let expected_bytes = PIECE_BYTES.min(raw_bytes - raw.len());
         match lz4_flex::block::decompress(packed, expected_bytes) {
             Ok(unpacked) if unpacked.len() == expected_bytes => raw.extend_from_slice(&unpacked),
@@ -92,22 +92,22 @@ pub(super) fn open(path: &str, mut sealed: Vec<u8>, key: Option<&Key>) -> Result
 /// Makes a header with a random salt.
 fn new_header(raw_bytes: usize, is_encrypted: bool) -> Result<Vec<u8>> {
     let mut header = vec![0; HEADER_BYTES];
-    header[..FORMAT_AT].copy_from_slice(MAGIC);
-    header[FORMAT_AT] = FORMAT;
-    header[IS_ENCRYPTED_AT] = u8::from(is_encrypted);
-    header[LENGTH_AT..SALT_AT].copy_from_slice(&(raw_bytes as u32).to_le_bytes());
-    SystemRandom::new().fill(&mut header[SALT_AT..]).map_err(|_| anyhow!("the system gives no random numbers"))?;
+    header[..FORMAT_OFFSET].copy_from_slice(MAGIC);
+    header[FORMAT_OFFSET] = FORMAT;
+    header[IS_ENCRYPTED_OFFSET] = u8::from(is_encrypted);
+    header[LENGTH_OFFSET..SALT_OFFSET].copy_from_slice(&(raw_bytes as u32).to_le_bytes());
+    SystemRandom::new().fill(&mut header[SALT_OFFSET..]).map_err(|_| anyhow!("the system gives no random numbers"))?;
     Ok(header)
 }
 
 /// Checks a header, and returns the unpacked length of its object.
 fn check_header(header: &[u8], is_encrypted: bool) -> Result<usize, OpenError> {
-    if !header.starts_with(MAGIC) || header[FORMAT_AT] != FORMAT {
+    if !header.starts_with(MAGIC) || header[FORMAT_OFFSET] != FORMAT {
         return Err(OpenError::UnknownFormat);
     }
 
-    let raw_bytes = u32::from_le_bytes(header[LENGTH_AT..SALT_AT].try_into().expect("four bytes")) as usize;
-    if header[IS_ENCRYPTED_AT] != u8::from(is_encrypted) || raw_bytes > OBJECT_BYTES_MAX {
+    let raw_bytes = u32::from_le_bytes(header[LENGTH_OFFSET..SALT_OFFSET].try_into().expect("four bytes")) as usize;
+    if header[IS_ENCRYPTED_OFFSET] != u8::from(is_encrypted) || raw_bytes > OBJECT_BYTES_MAX {
         return Err(OpenError::DamagedHeader);
     }
     Ok(raw_bytes)
@@ -127,38 +127,38 @@ struct Sealer {
 
 impl Sealer {
     fn new(path: &str, header: &[u8], key: Option<&Key>) -> Self {
-        Self { context: [header, path.as_bytes()].concat(), key: key.map(|key| key.derive(&header[SALT_AT..])) }
+        Self { context: [header, path.as_bytes()].concat(), key: key.map(|key| key.derive(&header[SALT_OFFSET..])) }
     }
 
-    fn seal(&self, number: usize, piece: &mut Vec<u8>) {
+    fn seal(&self, position: usize, piece: &mut Vec<u8>) {
         match &self.key {
             Some(key) => key
-                .seal_in_place_append_tag(nonce(number), Aad::from(&self.context), piece)
+                .seal_in_place_append_tag(nonce(position), Aad::from(&self.context), piece)
                 .expect("a piece is far below the limit of GCM"),
-            None => piece.extend(self.crc(number, piece)),
+            None => piece.extend(self.crc(position, piece)),
         }
     }
 
     /// Returns the compressed bytes of a piece; `None` if its tag or its CRC is wrong.
-    fn open<'a>(&self, number: usize, piece: &'a mut [u8]) -> Option<&'a [u8]> {
+    fn open<'a>(&self, position: usize, piece: &'a mut [u8]) -> Option<&'a [u8]> {
         match &self.key {
-            Some(key) => key.open_in_place(nonce(number), Aad::from(&self.context), piece).ok().map(|plain| &*plain),
+            Some(key) => key.open_in_place(nonce(position), Aad::from(&self.context), piece).ok().map(|plain| &*plain),
             None => {
                 let (packed, crc) = piece.split_last_chunk::<4>()?;
-                (*crc == self.crc(number, packed)).then_some(packed)
+                (*crc == self.crc(position, packed)).then_some(packed)
             }
         }
     }
 
-    fn crc(&self, number: usize, packed: &[u8]) -> [u8; 4] {
-        let parts = [&self.context[..], &(number as u32).to_le_bytes(), packed];
+    fn crc(&self, position: usize, packed: &[u8]) -> [u8; 4] {
+        let parts = [&self.context[..], &(position as u32).to_le_bytes(), packed];
         parts.into_iter().fold(0, crc32c::crc32c_append).to_le_bytes()
     }
 }
 
-/// The nonce of a piece is its number. It never repeats under one key, since each object has a key of its own.
-fn nonce(number: usize) -> Nonce {
+/// The nonce of a piece is its position. It never repeats under one key, since each object has a key of its own.
+fn nonce(position: usize) -> Nonce {
     let mut nonce = [0; NONCE_LEN];
-    nonce[..4].copy_from_slice(&(number as u32).to_le_bytes());
+    nonce[..4].copy_from_slice(&(position as u32).to_le_bytes());
     Nonce::assume_unique_for_key(nonce)
 }

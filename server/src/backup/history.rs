@@ -94,7 +94,7 @@ pub fn write(
         })?;
     }
 
-    let mut recorder = proof.replay?.recorder.expect("the replay has got it");
+    let mut recorder = proof.replay?.recorder.expect("the recorder was set above");
     recorder.out.flush().context("write the changes")
 }
 

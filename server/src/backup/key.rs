@@ -45,8 +45,8 @@ impl Key {
         let joined: String = text.split_whitespace().collect();
         let base64 = joined.trim_end_matches('=').replace('-', "+").replace('_', "/");
 
-        let readings = [decode_hex(&joined), STANDARD_NO_PAD.decode(base64).ok(), Some(text.trim().into())];
-        readings.iter().flatten().find_map(|bytes| Self::from_exact(bytes))
+        let candidates = [decode_hex(&joined), STANDARD_NO_PAD.decode(base64).ok(), Some(text.trim().into())];
+        candidates.iter().flatten().find_map(|bytes| Self::from_exact(bytes))
     }
 
     /// Parses a key of raw bytes, optionally followed by a line ending.

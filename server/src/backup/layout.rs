@@ -37,7 +37,7 @@ pub(super) const FORK_PREFIX: &str = "fork-";
 pub struct Cluster {
     /// The cluster's id.
     pub id: u64,
-    /// Tells clusters apart that were founded with the same flags.
+    /// Distinguishes clusters that have the same id, because they were founded with the same flags.
     pub founding: u32,
     /// The id of the encryption key. Each key gets its own folder, so that restoring a backup never needs two keys.
     pub key: Option<u32>,
@@ -58,7 +58,7 @@ impl Cluster {
             key: u32::from_str_radix(key, 16).ok(),
         };
 
-        // Only the spelling that Mechi writes counts.
+        // Reject other spellings of these values, which Mechi cannot have written.
         (cluster.to_string() == name).then_some(cluster)
     }
 
@@ -164,12 +164,12 @@ pub(super) enum Object {
 }
 
 impl Point {
-    /// Its spelling in the name of an object.
-    fn in_name(&self) -> String {
+    /// Formats the point for the name of an object.
+    fn name_part(&self) -> String {
         format!("{:012}-{}-{}-{:016x}", self.index, self.time_ms, self.revision, self.digest)
     }
 
-    /// Parses the four parts of that spelling.
+    /// Parses the four dash-separated fields of [`Self::name_part`].
     fn parse(parts: &[&str]) -> Option<Self> {
         let [index, time_ms, revision, digest] = parts else { return None };
         Some(Self {
@@ -186,9 +186,9 @@ impl Object {
     pub(super) fn name(&self) -> String {
         match self {
             Self::Chunk(position) => format!("chunk-{position:06}"),
-            Self::Full(point, chunks) => format!("full-{}-{chunks}", point.in_name()),
-            Self::Changes(point, first) => format!("changes-{}-{first}", point.in_name()),
-            Self::Proven(point) => format!("proven-{}", point.in_name()),
+            Self::Full(point, chunks) => format!("full-{}-{chunks}", point.name_part()),
+            Self::Changes(point, first) => format!("changes-{}-{first}", point.name_part()),
+            Self::Proven(point) => format!("proven-{}", point.name_part()),
             Self::Damaged => "damaged".to_owned(),
         }
     }
@@ -228,7 +228,7 @@ impl Object {
             _ => return None,
         };
 
-        // Only the spelling that Mechi writes counts.
+        // Reject other spellings of these values, which Mechi cannot have written.
         (object.name() == name).then_some(object)
     }
 }

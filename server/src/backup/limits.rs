@@ -41,7 +41,7 @@ pub(super) const READ_AHEAD_COMMAND_MAX: ReadAhead = ReadAhead { objects: 64, by
 /// The leader combines small objects of changes once this many new objects have accumulated.
 pub(super) const UNCOMBINED_OBJECTS_MAX: usize = 200;
 
-/// Stored bytes of an object that is still combined with others; a larger one is never written again.
+/// The largest stored size at which an object is combined with others.
 pub(super) const SMALL_OBJECT_BYTES_MAX: u64 = 256 << 10;
 
 /// How many of an older backup's last redundant objects the leader checks for entries of a different history. A restore
@@ -58,8 +58,8 @@ pub(super) const CHANGES_OBJECTS_MAX: usize = 50_000;
 /// short.
 pub(super) const CHANGES_TOTAL_BYTES_MIN: u64 = 256 << 20;
 
-/// How often a backup is listed while objects seem to be missing. The leader may have been writing or combining objects
-/// during a listing, or the target's response may have been wrong.
+/// How many times a backup is listed while objects seem to be missing. The leader may have been writing or combining
+/// objects during a listing, or the target's response may have been wrong.
 pub(super) const LISTINGS_MAX: usize = 3;
 
 /// Bytes of a key file; a larger one is refused.
@@ -83,7 +83,7 @@ pub(super) const IDLE_CONNECTIONS_MAX: usize = READ_AHEAD_COMMAND_MAX.objects;
 /// Removals that are sent to S3 at once; further ones wait.
 pub(super) const REMOVALS_AT_ONCE_MAX: usize = 10;
 
-/// How often a request is retried if S3 sends no response, or an invalid one.
+/// How many times a request is retried if S3 sends no response, or an invalid one.
 pub(super) const RETRIES_MAX: usize = 4;
 
 /// How long a command repeats a request while S3 throttles, or has stopped answering; then it fails.
@@ -92,7 +92,7 @@ pub(super) const COMMAND_WAIT_MAX: Duration = Duration::from_secs(120);
 /// The pause between two attempts of a request doubles up to this time.
 pub(super) const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(4);
 
-/// How long S3 may be silent, or throttle a member; then the request fails.
+/// A request fails once S3 has been silent, or has throttled a member, for this long.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// The slowest expected upload. The timeout of a request to S3 is extended by its upload time at this rate.
@@ -120,7 +120,7 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(600);
 /// How many unconfirmed observations of damage a leader remembers. A further one displaces one of them.
 pub(super) const SUSPECTS_MAX: usize = 64;
 
-/// How often in one term a leader retries the proof of a backup that is marked as damaged.
+/// How many times in one term a leader retries the proof of a backup that is marked as damaged.
 pub(super) const RETRIALS_MAX: u32 = 3;
 
 /// How many unusually long intervals between backups retention attributes to wrong clocks. It counts further ones as

@@ -26,7 +26,7 @@ pub(super) struct Survey {
     rotation: usize,
     /// The folders whose newest state has changed since the last search for forks.
     changed_folders: BTreeSet<String>,
-    /// For each folder, the marks that the target has not taken yet.
+    /// For each folder, the marks that are not yet written to the target.
     pending_marks: BTreeMap<String, Vec<String>>,
     /// For each folder, when this leader first saw a complete full copy in it.
     complete_since: BTreeMap<String, Instant>,
@@ -121,8 +121,8 @@ impl Survey {
             let has_two_writers = self.own_folders.contains(&backup.folder);
             let mark_folder = if has_two_writers { backup.folder.as_str() } else { current };
             // A known fork is marked again only while the other copy of the cluster still writes to it.
-            let is_settled = known_forks.contains(name) && !changed_folders.contains(&backup.folder);
-            if self.has_fork_mark(mark_folder, name) || (is_settled && !has_two_writers) {
+            let is_known_and_idle = known_forks.contains(name) && !changed_folders.contains(&backup.folder);
+            if self.has_fork_mark(mark_folder, name) || (is_known_and_idle && !has_two_writers) {
                 continue;
             }
 
@@ -143,7 +143,7 @@ impl Survey {
         self.get(folder).is_some_and(|backup| backup.forks.iter().any(|name| name == other_name))
     }
 
-    /// Adds a mark to a backup. Later refreshes see it at once, and the target after [`Survey::write_marks`].
+    /// Adds a mark to a backup. Later refreshes include it, even before [`Survey::write_marks`] has written it.
     pub(super) fn mark(&mut self, folder: &str, name: String) {
         let marks = self.pending_marks.entry(folder.to_owned()).or_default();
         if !marks.contains(&name) {

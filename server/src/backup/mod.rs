@@ -159,7 +159,7 @@ struct Shared {
     runtime: Handle,
     shipper: Shipper,
     is_stopping: Mutex<bool>,
-    stopping: Condvar,
+    stop_requested: Condvar,
 }
 
 impl Archive {
@@ -175,7 +175,7 @@ impl Archive {
             source,
             runtime: Handle::current(),
             is_stopping: Mutex::default(),
-            stopping: Condvar::new(),
+            stop_requested: Condvar::new(),
         });
 
         let (done_tx, shipper_done) = oneshot::channel();
@@ -192,7 +192,7 @@ impl Archive {
     /// Ends the threads, and gives the last changes a moment to reach the target. Call it after apply has ended.
     pub async fn stop(self) {
         *self.shared.is_stopping.lock() = true;
-        self.shared.stopping.notify_all();
+        self.shared.stop_requested.notify_all();
         self.shared.source.tap.close();
 
         if tokio::time::timeout(STOP_MAX, self.shipper_done).await.is_err() {
@@ -209,7 +209,7 @@ fn spawn(name: &str, shared: &Arc<Shared>, run: impl FnOnce(&Shared) + Send + 's
 }
 
 impl Shared {
-    /// The term in which this member leads; `None` if it does not lead, or stops.
+    /// The term in which this member leads; `None` if it does not lead, or is stopping.
     fn leader_term(&self) -> Option<u64> {
         let role = self.source.driver.role();
         let leads = role.kind == RoleKind::Leader && !*self.is_stopping.lock();
@@ -224,7 +224,7 @@ impl Shared {
     /// Sleeps for `time`, or until the member stops. Returns whether the member still runs.
     fn sleep(&self, time: Duration) -> bool {
         let mut is_stopping = self.is_stopping.lock();
-        self.stopping.wait_while_for(&mut is_stopping, |is_stopping| !*is_stopping, time);
+        self.stop_requested.wait_while_for(&mut is_stopping, |is_stopping| !*is_stopping, time);
         !*is_stopping
     }
 

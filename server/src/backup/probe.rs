@@ -4,18 +4,18 @@ use super::layout::Cluster;
 use super::target::Target;
 use anyhow::{Context, Result, ensure};
 
-/// Lists, writes, reads and removes an object in a folder of its own. It calls `passed` with the name of each step that
-/// succeeds.
+/// Lists, writes, reads and removes an object in a folder of its own. It calls `on_passed` with the name of each step
+/// that succeeds.
 ///
 /// # Errors
 ///
 /// Names the step that has failed, with the target's explanation.
-pub fn run(target: &Target, passed: impl Fn(&str)) -> Result<()> {
+pub fn run(target: &Target, on_passed: impl Fn(&str)) -> Result<()> {
     let folder = format!("check-{:x}-{:x}", jiff::Timestamp::now().as_nanosecond(), std::process::id());
     let path = format!("{folder}/probe");
     let report = |step: &str, result: Result<()>| -> Result<()> {
         result.with_context(|| format!("{step} failed"))?;
-        passed(step);
+        on_passed(step);
         Ok(())
     };
 

@@ -4,7 +4,8 @@
 //! restore: it loads the full copy, applies the changes, and compares the state with the digests in the objects' names.
 //! It keeps the replayed state, so that a leader's next proof needs to read only the new objects.
 //!
-//! A replay that outgrows its [`Budget`] is dropped. The proof then goes on, and checks only the sums of the objects.
+//! A replay that outgrows its [`Budget`] is dropped. The proof then goes on, and verifies only the checksums of the
+//! objects.
 
 use super::Damage;
 use super::chain::{Backup, Listed};
@@ -93,6 +94,7 @@ impl Proof {
             return Ok(());
         }
 
+        // The names of redundant objects provide further digests to check along the way.
         let waypoints: BTreeSet<Point> = backup.redundant.iter().filter_map(|listed| listed.object.point()).collect();
         for read in backup.read_entries(target, &new) {
             let (listed, entries) = read?;

@@ -40,7 +40,7 @@ struct Ring {
     spooled: Index,
     /// The last entry in the full copy of the newest backup that this member has proven.
     copied: Index,
-    /// Whether the member stops.
+    /// Whether the member is stopping.
     is_closed: bool,
 }
 
@@ -94,8 +94,8 @@ impl Ring {
 }
 
 impl Tap {
-    /// Makes the tap of a member that has recovered `state`. It begins with the applied ones among `kept`, if they
-    /// reach up to that state.
+    /// Makes the tap of a member that has recovered `state`. The tap starts with the applied entries in `kept`,
+    /// provided that they include the last applied entry.
     pub(super) fn new(bytes_max: u64, state: &State, kept: &[Entry]) -> Self {
         let ring = Mutex::new(Ring { newest: point_of(state), ..Ring::default() });
         let tap = Self { bytes_max, ring, backlogged: Condvar::new() };
@@ -132,13 +132,13 @@ impl Tap {
         while ring.bytes_from(0) > self.bytes_max + ring.slack_bytes() {
             ring.slots.pop_front();
         }
-        if self.overflow(&ring).is_some() {
+        if self.spool_after(&ring).is_some() {
             self.backlogged.notify_one();
         }
     }
 
     /// The index after which the backlog begins, if it takes more than half of the tap.
-    fn overflow(&self, ring: &Ring) -> Option<Index> {
+    fn spool_after(&self, ring: &Ring) -> Option<Index> {
         let backlog = ring.backlog()?;
         (ring.bytes_from(backlog.position) > self.bytes_max / 2).then_some(backlog.after)
     }
@@ -146,8 +146,8 @@ impl Tap {
     /// Waits until entries should go to the spool, and returns the index before them; `None` once the member stops.
     pub(super) fn wait_for_overflow(&self) -> Option<Index> {
         let mut ring = self.ring.lock();
-        self.backlogged.wait_while(&mut ring, |ring| !ring.is_closed && self.overflow(ring).is_none());
-        if ring.is_closed { None } else { self.overflow(&ring) }
+        self.backlogged.wait_while(&mut ring, |ring| !ring.is_closed && self.spool_after(ring).is_none());
+        if ring.is_closed { None } else { self.spool_after(&ring) }
     }
 
     /// Ends the spool's wait, because the member stops.

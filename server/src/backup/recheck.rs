@@ -28,7 +28,7 @@ pub(super) struct Recheck {
     last_read: Option<Object>,
     /// The bytes that may still be read in this round. It is negative after a large object.
     credit_bytes: i64,
-    /// Whether it has begun a backup since the last [`Recheck::take_begun`].
+    /// Whether it has moved on to the next backup since the last [`Recheck::take_begun`].
     has_begun: bool,
 }
 
@@ -88,7 +88,7 @@ impl Recheck {
         Some(next)
     }
 
-    /// The folder of the backup that it has begun since the last call.
+    /// The folder of the backup that it has started to read since the last call, if any.
     pub(super) fn take_begun(&mut self) -> Option<String> {
         std::mem::take(&mut self.has_begun).then(|| self.folder.clone())
     }

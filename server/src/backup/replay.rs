@@ -52,7 +52,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// All that the machine has, for a command.
+    /// A budget without limits, for `mechi backup`.
     pub(super) fn unbounded(folder: &Path) -> Self {
         Self { folder: folder.to_owned(), spare_bytes: 0, memory_bytes: u64::MAX }
     }
@@ -95,7 +95,7 @@ pub(super) struct Replay {
     /// The bytes of memory that the budget allows.
     memory_bytes: u64,
     /// The resident bytes that could not leave memory at the last eviction.
-    floor_bytes: u64,
+    unevictable_bytes: u64,
     /// Receives the changes of keys after each entry, before their values are evicted.
     pub(super) recorder: Option<Recorder>,
 }
@@ -136,7 +136,7 @@ impl Replay {
         let (state, catalog) = mechi_core::recovery::restore::restore(&scratch, checkpoint, sizes).map_err(classify)?;
 
         Ok(Self {
-            floor_bytes: state.mvcc.resident_bytes(),
+            unevictable_bytes: state.mvcc.resident_bytes(),
             state,
             catalog,
             scratch,
@@ -199,7 +199,7 @@ impl Replay {
             match stop {
                 Some(Stop::After(last)) if entry.index > last => return Ok(Some(entry.index)),
                 Some(Stop::Revision(revision)) => match decode_batch(entry)? {
-                    Some(batch) if revision < end.revision && self.may_pass(&batch, revision) => {
+                    Some(batch) if revision < end.revision && self.may_write_beyond(&batch, revision) => {
                         is_digest_valid &= batch.commands.len() == 1;
                         if self.apply_until(entry, batch, revision)? {
                             return Ok(Some(entry.index));
@@ -222,7 +222,7 @@ impl Replay {
     }
 
     /// Whether a batch may write a revision after `revision`. Each command writes at most one.
-    fn may_pass(&self, batch: &Batch, revision: i64) -> bool {
+    fn may_write_beyond(&self, batch: &Batch, revision: i64) -> bool {
         self.state.mvcc.revision() + batch.commands.len() as i64 > revision
     }
 
@@ -320,10 +320,11 @@ impl Replay {
             recorder.record(&self.state, revision_before)?;
         }
 
-        let values_bytes = REPLAY_VALUES_BYTES_MAX.min(self.memory_bytes / 4);
-        if effects.compaction.is_some() || self.state.mvcc.resident_bytes() > self.floor_bytes + values_bytes {
+        let values_bytes_max = REPLAY_VALUES_BYTES_MAX.min(self.memory_bytes / 4);
+        if effects.compaction.is_some() || self.state.mvcc.resident_bytes() > self.unevictable_bytes + values_bytes_max
+        {
             self.free_memory().map_err(classify)?;
-            check_memory(self.floor_bytes + values_bytes, self.memory_bytes)?;
+            check_memory(self.unevictable_bytes + values_bytes_max, self.memory_bytes)?;
         }
         Ok(())
     }
@@ -343,7 +344,7 @@ impl Replay {
 
         flush_all(mvcc, None, catalog, scratch)?;
         evict_all(mvcc, 0, catalog, scratch)?;
-        self.floor_bytes = mvcc.resident_bytes();
+        self.unevictable_bytes = mvcc.resident_bytes();
 
         while catalog.begin_merge(&BTreeSet::new(), |_| true) {
             catalog.step_merge(scratch)?;

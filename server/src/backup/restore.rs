@@ -50,14 +50,14 @@ pub fn only(target: &Target, clusters: &[Cluster]) -> Result<Cluster> {
 
     let cluster = match clusters {
         [cluster] => cluster,
-        _ => with_key(clusters, target.key_id())?,
+        _ => find_by_key(clusters, target.key_id())?,
     };
     check_key(cluster, target.key_id())?;
     Ok(cluster.clone())
 }
 
-/// Finds the folder of a key among the folders of one cluster.
-fn with_key(clusters: &[Cluster], key_id: Option<u32>) -> Result<&Cluster> {
+/// Among the folders of one cluster, finds the one that is encrypted with this key.
+fn find_by_key(clusters: &[Cluster], key_id: Option<u32>) -> Result<&Cluster> {
     if let Some(cluster) = clusters.iter().find(|cluster| cluster.key == key_id) {
         return Ok(cluster);
     }
@@ -69,7 +69,7 @@ fn with_key(clusters: &[Cluster], key_id: Option<u32>) -> Result<&Cluster> {
     bail!("the folders {} end with the ids of their keys, and {given}", names(clusters))
 }
 
-/// Fails unless the key with the id `given` is the one of the cluster's folder.
+/// Fails unless the `given` key id matches the key id in the name of the cluster's folder.
 fn check_key(cluster: &Cluster, given: Option<u32>) -> Result<()> {
     match (cluster.key, given) {
         (Some(_), None) => bail!("the backups of {cluster} are encrypted: name their key with --key-file"),

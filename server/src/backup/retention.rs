@@ -30,7 +30,7 @@ impl Retention<'_> {
     /// The backups that no restore within the period needs, newest first.
     ///
     /// The newest whole and proven backup stays, and so do all after it. `proven` is the folder of a backup that this
-    /// leader has proven, even if the target has not taken the mark.
+    /// leader has proven, even if the proof's mark could not be written to the target.
     pub(super) fn expired<'a>(&self, backups: &'a [Backup], proven: Option<&str>) -> Vec<&'a Backup> {
         let forked = coverage::forked(backups);
         let is_whole = |backup: &Backup| {

@@ -53,12 +53,12 @@ pub(super) fn unnamed_file(folder: &Path) -> io::Result<File> {
 }
 
 impl Store for Scratch {
-    fn append(&self, generation: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
+    fn append(&self, generation: u64, first_block: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
         let bytes = blocks.iter().map(|block| block.len() as u64).sum::<u64>();
         check_room(&self.folder, self.spare_bytes + bytes).map_err(|why| self.io_error(io::Error::other(why)))?;
 
         let mut generations = self.generations.borrow_mut();
-        if first == 0 {
+        if first_block == 0 {
             let file = unnamed_file(&self.folder).map_err(|error| self.io_error(error))?;
             generations.insert(generation, GenerationFile { file, offsets: vec![0] });
         }

@@ -61,7 +61,7 @@ impl Shipper {
     /// Begins to append the entries after `end` to a backup.
     pub(super) fn open(&self, folder: &str, end: Point) {
         let backup = OpenBackup { end, last_attempt: None, is_failing: false, is_flush_requested: false };
-        self.change(|backups| {
+        self.modify_backups(|backups| {
             backups.insert(folder.to_owned(), backup);
         });
     }
@@ -73,11 +73,11 @@ impl Shipper {
 
     /// Closes all backups but `kept`.
     pub(super) fn close_others(&self, kept: Option<&str>) {
-        self.change(|backups| backups.retain(|folder, _| Some(folder.as_str()) == kept));
+        self.modify_backups(|backups| backups.retain(|folder, _| Some(folder.as_str()) == kept));
     }
 
     fn close(&self, folder: &str) {
-        self.change(|backups| {
+        self.modify_backups(|backups| {
             backups.remove(folder);
         });
     }
@@ -95,8 +95,8 @@ impl Shipper {
     }
 
     /// Stores the thread's copy of a backup's progress, unless the backup was closed meanwhile.
-    fn update(&self, folder: &str, attempted: OpenBackup) {
-        self.change(|backups| {
+    fn record_progress(&self, folder: &str, attempted: OpenBackup) {
+        self.modify_backups(|backups| {
             if let Some(stored) = backups.get_mut(folder) {
                 // An attempt that began before a flush was requested does not satisfy the request.
                 let is_flush_requested = stored.is_flush_requested && !attempted.is_flush_requested;
@@ -106,7 +106,7 @@ impl Shipper {
     }
 
     /// Changes the open backups, and tells tap and spool which entries these still lack.
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<String, OpenBackup>)) {
+    fn modify_backups(&self, change: impl FnOnce(&mut BTreeMap<String, OpenBackup>)) {
         let mut backups = self.backups.lock();
         change(&mut backups);
 
@@ -159,7 +159,7 @@ fn attempt(shared: &Shared, target: &Target, folder: &str, mut backup: OpenBacku
 
     let was_failing = backup.is_failing;
     backup.is_failing = result.is_err();
-    shared.shipper.update(folder, backup);
+    shared.shipper.record_progress(folder, backup);
 
     match &result {
         Ok(Shipped::All) if was_failing => tracing::info!(backup = folder, "changes reach the backup again"),
@@ -215,7 +215,7 @@ fn ship(shared: &Shared, target: &Target, folder: &str, backup: &mut OpenBackup,
 
         // Recording each object lets the spool free its files while a long backlog is written.
         backup.end = end;
-        shared.shipper.update(folder, OpenBackup { is_flush_requested: false, ..*backup });
+        shared.shipper.record_progress(folder, OpenBackup { is_flush_requested: false, ..*backup });
         if is_last {
             return Ok(Shipped::All);
         }

@@ -78,7 +78,7 @@ impl Spool {
     }
 
     /// Adds an object with the tap's entries after `after`.
-    fn add(&self, shared: &Shared, after: Index) -> Result<()> {
+    fn push_from_tap(&self, shared: &Shared, after: Index) -> Result<()> {
         let tap = &shared.source.tap;
         let folder = shared.scratch_folder();
 
@@ -111,7 +111,7 @@ impl Spool {
 pub(super) fn run(shared: &Shared) {
     let mut was_failing = false;
     while let Some(after) = shared.source.tap.wait_for_overflow() {
-        match catch_panic(|| shared.shipper.spool.add(shared, after)) {
+        match catch_panic(|| shared.shipper.spool.push_from_tap(shared, after)) {
             Ok(()) => was_failing = false,
             Err(error) => {
                 if !was_failing {

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 thread_local! {
     /// When this thread may transfer its next object. The rate limit applies to each thread separately, so that writing
     /// a full copy never delays the writing of changes.
-    static NEXT_TURN: Cell<Instant> = Cell::new(Instant::now());
+    static NEXT_TRANSFER_AT: Cell<Instant> = Cell::new(Instant::now());
 }
 
 /// The program that uses a target. This determines how long requests are retried while the target throttles them.
@@ -114,12 +114,12 @@ impl Target {
         let sealed = envelope::seal(path, raw, self.key.as_ref())?;
         let bytes = sealed.len() as u64;
 
-        self.wait_for_turn(bytes);
+        self.wait_for_rate_limit(bytes);
         self.objects.put(path, sealed).with_context(|| format!("write {path}"))?;
         Ok(bytes)
     }
 
-    /// Reads and opens an object.
+    /// Reads and unseals an object.
     ///
     /// # Errors
     ///
@@ -181,7 +181,7 @@ impl Target {
         let raw = envelope::open(path, sealed, self.key.as_ref()).map_err(|why| Damage(format!("{path} {why}")))?;
 
         // Charge the unpacked size to the rate limit, since it determines how much work a replay does.
-        self.wait_for_turn(raw.len() as u64);
+        self.wait_for_rate_limit(raw.len() as u64);
         Ok(raw)
     }
 
@@ -207,10 +207,10 @@ impl Target {
 
     /// Sleeps until the rate limit allows this transfer, and then delays the thread's next transfer according to
     /// `bytes`.
-    fn wait_for_turn(&self, bytes: u64) {
-        thread::sleep(NEXT_TURN.get().saturating_duration_since(Instant::now()));
+    fn wait_for_rate_limit(&self, bytes: u64) {
+        thread::sleep(NEXT_TRANSFER_AT.get().saturating_duration_since(Instant::now()));
 
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        NEXT_TURN.set(Instant::now() + cost);
+        NEXT_TRANSFER_AT.set(Instant::now() + cost);
     }
 }

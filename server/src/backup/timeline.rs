@@ -138,9 +138,9 @@ pub(super) fn find(
     // No request in this backup is due, so only the date of the full copy suggests that the copy's content is due.
     // Check this against the previous backup, which has the times of the requests that the copy contains.
     let start = backup.start.unwrap_or_default();
-    let reaches_here =
+    let is_older_and_reaches_time =
         |older: &&Backup| older.is_restorable && older.start < backup.start && older.end.time_ms >= time_ms;
-    let Some(older) = backups.iter().rfind(reaches_here) else { return Ok(timeline.finish()) };
+    let Some(older) = backups.iter().rfind(is_older_and_reaches_time) else { return Ok(timeline.finish()) };
 
     let later = match scan(target, backups, older, time_ms, after_read) {
         Ok(timeline) => timeline.first_later_request.filter(|later| later.after.index <= start.index),
@@ -225,7 +225,7 @@ impl Timeline {
             }
 
             match decode_batch(entry)? {
-                Some(batch) if batch.wall_ms > 0 && batch.commands.iter().any(is_restored) => {
+                Some(batch) if batch.wall_ms > 0 && batch.commands.iter().any(affects_restore) => {
                     self.add_request(entry.index, batch.wall_ms);
                 }
                 _ => self.add_points_before(entry.index + 1),
@@ -273,7 +273,7 @@ impl Timeline {
     fn add_before_crossing(&mut self, stamp: Stamp) {
         if stamp.time_ms > self.wanted_ms {
             self.first_later = Some(stamp);
-        } else if let Some(highest) = self.highest_after(stamp) {
+        } else if let Some(highest) = self.contradicting_stamp(stamp) {
             // If this stamp's clock is behind, it may belong after the wanted time.
             self.contradiction = Some(Contradiction::new(highest, stamp, highest.after, stamp.after));
         } else if stamp.vouches_for(self.wanted_ms) {
@@ -285,7 +285,7 @@ impl Timeline {
     /// Adds a stamp that follows `first_later`.
     fn add_after_crossing(&mut self, stamp: Stamp, first_later: Stamp) {
         if stamp.time_ms <= self.wanted_ms
-            && let Some(highest) = self.highest_after(stamp)
+            && let Some(highest) = self.contradicting_stamp(stamp)
         {
             // The stamps go back across the wanted time.
             let earliest = self.contradiction.map_or(first_later.before, |known| known.earliest);
@@ -297,7 +297,7 @@ impl Timeline {
     }
 
     /// The stamp with the latest time so far, if it is dated after `stamp` beyond doubt.
-    fn highest_after(&self, stamp: Stamp) -> Option<Stamp> {
+    fn contradicting_stamp(&self, stamp: Stamp) -> Option<Stamp> {
         self.highest.filter(|highest| stamp.predates(highest))
     }
 
@@ -315,6 +315,6 @@ impl Timeline {
 
 /// Whether a command's effect is part of a restored state. The times of other commands are ignored, so that merely
 /// starting a member with a wrong clock does not make a time ambiguous.
-fn is_restored(command: &Command) -> bool {
+fn affects_restore(command: &Command) -> bool {
     !matches!(command.request, Some(Request::MemberPublish(_) | Request::FeatureLevel(_) | Request::TokenGrant(_)))
 }

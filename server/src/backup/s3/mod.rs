@@ -95,8 +95,8 @@ impl Bucket {
         }
     }
 
-    /// Lists a folder in pages of `page_names`, or of the size that the server prefers.
-    fn list_below(&self, folder: &Path, page_names: Option<usize>) -> Result<Listing> {
+    /// Lists a folder in pages of `page_size`, or of the size that the server prefers.
+    fn list_below(&self, folder: &Path, page_size: Option<usize>) -> Result<Listing> {
         let prefix = (!folder.as_ref().is_empty()).then(|| format!("{folder}/"));
         let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
 
@@ -107,7 +107,7 @@ impl Bucket {
             let options = || PaginatedListOptions {
                 delimiter: Some("/".into()),
                 page_token: page_token.clone(),
-                max_keys: page_names,
+                max_keys: page_size,
                 ..Default::default()
             };
             let page =
@@ -129,7 +129,7 @@ impl Bucket {
         }
     }
 
-    /// Sends the request that `request` makes, and again after transient failures.
+    /// Runs `request` to completion, and retries it after transient failures.
     fn run<T, F: Future<Output = Result<T, Error>>>(&self, request: impl Fn() -> F) -> Result<T, Error> {
         let runtime = self.runtime.as_ref().expect("it is there until the drop");
         self.retry.run(|| runtime.block_on(request()))

@@ -39,7 +39,7 @@ pub(super) fn is_busy(status: StatusCode, code: Option<&str>) -> bool {
     }
 }
 
-/// What all requests to one bucket share.
+/// The retry policy of a bucket, with the state that its requests share.
 pub(super) struct Retry {
     user: User,
     /// Whether a request has succeeded, which shows that the endpoint is right.
@@ -67,7 +67,7 @@ impl Retry {
                 Err(error) => error,
             };
             match transient(&error) {
-                Some(cause) if self.allows(cause, retries, began.elapsed()) => self.announce(cause),
+                Some(cause) if self.should_retry(cause, retries, began.elapsed()) => self.announce(cause),
                 _ => return Err(error),
             }
 
@@ -80,7 +80,7 @@ impl Retry {
     /// Whether to repeat a request.
     ///
     /// A member tries again by itself later. A command would lose all that it has read, so it waits longer.
-    fn allows(&self, cause: &Transient, retries: usize, waited: Duration) -> bool {
+    fn should_retry(&self, cause: &Transient, retries: usize, waited: Duration) -> bool {
         match (self.user, cause) {
             (User::Command, Transient::Busy(_)) => waited < COMMAND_WAIT_MAX,
             (User::Command, Transient::Unanswered(_)) if self.has_succeeded.load(Relaxed) => waited < COMMAND_WAIT_MAX,

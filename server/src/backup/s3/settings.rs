@@ -15,7 +15,7 @@ use std::net::IpAddr;
 /// The variables with the address of S3; the first one that is set counts.
 const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
-/// The variables with the address of STS, in the same order.
+/// The variables with the address of STS; the first one that is set counts.
 const STS_ENDPOINTS: [&str; 2] = ["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"];
 
 /// The variables of each source of credentials that an operator can name.
@@ -28,7 +28,7 @@ const CREDENTIALS: [&[&str]; 5] = [
 ];
 
 /// The other variables that are passed to object_store. It accepts more, but those would not affect Mechi's requests.
-const PASSED: [&str; 15] = [
+const PASSED_THROUGH: [&str; 15] = [
     "AWS_SESSION_TOKEN",
     "AWS_TOKEN",
     "AWS_ROLE_SESSION_NAME",
@@ -161,7 +161,7 @@ fn check_credentials(variables: &Variables) -> Result<()> {
 /// Makes a builder with the variables that object_store interprets itself.
 fn pass_variables(variables: &Variables) -> Result<AmazonS3Builder> {
     let mut builder = AmazonS3Builder::new();
-    for name in CREDENTIALS.into_iter().flatten().chain(&PASSED) {
+    for name in CREDENTIALS.into_iter().flatten().chain(&PASSED_THROUGH) {
         let Some(value) = variables.get(name) else { continue };
         let key = match *name {
             "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Key::MetadataEndpoint,
@@ -181,7 +181,7 @@ fn with_endpoints(mut builder: AmazonS3Builder, variables: &Variables, bucket: &
     let mut is_virtual = variables.switch("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?;
     if let Some(endpoint) = variables.first(&S3_ENDPOINTS) {
         let endpoint = endpoint.trim_end_matches('/');
-        let virtual_endpoint = if is_virtual { with_bucket(endpoint, bucket) } else { None };
+        let virtual_endpoint = if is_virtual { virtual_hosted_endpoint(endpoint, bucket) } else { None };
         is_virtual = virtual_endpoint.is_some();
         builder = builder.with_endpoint(virtual_endpoint.as_deref().unwrap_or(endpoint));
     }
@@ -201,7 +201,7 @@ fn transport(variables: &Variables) -> Result<Transport> {
 }
 
 /// The address of a bucket in virtual-hosted style; `None` if the endpoint is an IP address, which has no subdomains.
-fn with_bucket(endpoint: &str, bucket: &str) -> Option<String> {
+fn virtual_hosted_endpoint(endpoint: &str, bucket: &str) -> Option<String> {
     let uri: Uri = endpoint.parse().ok()?;
     let host = uri.host()?.trim_matches(['[', ']']);
 
@@ -242,10 +242,11 @@ mod tests {
     fn the_manual_names_each_variable_and_object_store_knows_it() {
         let manual =
             std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/buckets.md")).unwrap();
-        for name in CREDENTIALS.into_iter().flatten().chain(&PASSED).chain(&S3_ENDPOINTS).chain(&STS_ENDPOINTS) {
+        for name in CREDENTIALS.into_iter().flatten().chain(&PASSED_THROUGH).chain(&S3_ENDPOINTS).chain(&STS_ENDPOINTS)
+        {
             assert!(manual.contains(&format!("`{name}`")), "{name}");
         }
-        assert!(PASSED.iter().all(|name| name.to_ascii_lowercase().parse::<Key>().is_ok()));
+        assert!(PASSED_THROUGH.iter().all(|name| name.to_ascii_lowercase().parse::<Key>().is_ok()));
     }
 
     #[test]
@@ -256,7 +257,7 @@ mod tests {
             ("https://s3.invalid/one", Some("https://s3.invalid/one")),
             ("http://[::1]:9000", None),
         ] {
-            assert_eq!(with_bucket(endpoint, "one").as_deref(), wanted);
+            assert_eq!(virtual_hosted_endpoint(endpoint, "one").as_deref(), wanted);
         }
     }
 }

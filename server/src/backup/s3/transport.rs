@@ -89,7 +89,7 @@ impl Transport {
 
     /// Opens a connection to the host of `uri`, directly or through `proxy`.
     async fn open(&self, uri: &Uri, proxy: Option<&Intercept>) -> Result<SendRequest<HttpRequestBody>> {
-        let (host, port) = address(uri)?;
+        let (host, port) = host_and_port(uri)?;
         let connect = async |(host, port)| Connector::new(CONNECT_TIMEOUT).connect(host, port).await;
 
         let stream = match proxy {
@@ -97,15 +97,15 @@ impl Transport {
             Some(proxy) => {
                 let via = format!("the proxy {}", proxy.uri());
                 ensure!(is_plain_http(proxy.uri()), "{via} must have an http:// URL");
-                let tcp = connect(address(proxy.uri())?).await.context(via.clone())?;
+                let tcp = connect(host_and_port(proxy.uri())?).await.context(via.clone())?;
 
                 // A proxy forwards plain requests itself. TLS needs a tunnel.
                 if is_plain_http(uri) {
                     Either::Left(tcp)
                 } else {
                     let authority = format!("{}:{port}", uri.host().unwrap_or(host));
-                    let in_time = timeout(SILENCE_MAX, tunnel(tcp, proxy, authority)).await;
-                    let tunnel = in_time.context("no response").context(via.clone())?;
+                    let attempt = timeout(SILENCE_MAX, tunnel(tcp, proxy, authority)).await;
+                    let tunnel = attempt.context("no response").context(via.clone())?;
                     Either::Right(tunnel.context(via)?)
                 }
             }
@@ -257,7 +257,7 @@ fn is_plain_http(uri: &Uri) -> bool {
 }
 
 /// The host and the port of a URL.
-fn address(uri: &Uri) -> Result<(&str, u16)> {
+fn host_and_port(uri: &Uri) -> Result<(&str, u16)> {
     let host = uri.host().context("the URL has no host")?.trim_matches(['[', ']']);
     let default_port = if is_plain_http(uri) { 80 } else { 443 };
     Ok((host, uri.port_u16().unwrap_or(default_port)))

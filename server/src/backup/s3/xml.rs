@@ -60,7 +60,7 @@ fn without_foreign_items(listing: &str, tag: &str, path_of: fn(&str) -> Option<&
 /// Whether the last part of a path is empty, is `.` or `..`, or has an entity or a control character.
 fn is_foreign(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default();
-    matches!(name, "" | "." | "..") || name.contains(|letter: char| letter == '&' || letter.is_control())
+    matches!(name, "" | "." | "..") || name.contains(|character: char| character == '&' || character.is_control())
 }
 
 /// Extracts the server's explanation of an error as one line, with `secrets` redacted. The rest of the response is left
@@ -69,14 +69,17 @@ pub(super) fn explanation(response: &str, secrets: &[String]) -> String {
     let parts: Vec<_> = ["Code", "Message", "Details"].iter().filter_map(|name| element(response, name)).collect();
     let mut text = parts.join(": ");
 
-    for (entity, letter) in ENTITIES {
-        text = text.replace(entity, letter);
+    for (entity, character) in ENTITIES {
+        text = text.replace(entity, character);
     }
     for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
         text = text.replace(secret, "[hidden]");
     }
 
-    text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).take(ERROR_CHARACTERS_MAX).collect()
+    text.chars()
+        .map(|character| if character.is_control() { ' ' } else { character })
+        .take(ERROR_CHARACTERS_MAX)
+        .collect()
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ impl Leadership<'_> {
         Ok(())
     }
 
-    /// The last entry that a backup in the folder of `cluster` names; `None` if there is no backup.
+    /// The highest raft index in the backups of `cluster`; `None` if there is no backup.
     fn newest_index(&self, cluster: &Cluster) -> Result<Option<Index>> {
         let backups = coverage::list(&self.target, cluster, |_| true)?;
         Ok(backups.iter().map(|backup| backup.newest.index).max())

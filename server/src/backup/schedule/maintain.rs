@@ -1,5 +1,5 @@
-//! The work after each proof: combining small objects, rereading older backups, and proving backups again that are
-//! marked as damaged. A proof and this work make up one *round*.
+//! The work after each proof: combining small objects, rereading older backups, and retrying the proofs of backups that
+//! are marked as damaged. A proof and this work make up one *round*.
 //!
 //! None of it is needed for the current backup to restore. So its failures are reported, and leave the proof valid.
 
@@ -19,7 +19,7 @@ const OLDER_RECHECK_ROUNDS: u64 = 3 * RECHECK_ROUNDS;
 impl Leadership<'_> {
     /// Does one round's share of the work. `backup` is the listing of `current` that has just been proven.
     pub(super) fn maintain(&mut self, current: &mut Current, backup: &Backup) {
-        let reread = self.older_suspicions.reread(&self.target, &self.survey.backups);
+        let suspects_reread = self.older_suspicions.reread(&self.target, &self.survey.backups);
         let combined = current.combiner.run(&self.target, backup, &|| self.ensure_still_open(&backup.folder));
         let rechecked = self.recheck_older(current);
 
@@ -32,7 +32,7 @@ impl Leadership<'_> {
         if let Err(error) = rechecked {
             self.handle_older_error(current, &error);
         }
-        if let Err(error) = reread {
+        if let Err(error) = suspects_reread {
             self.handle_older_error(current, &error);
         }
 

@@ -95,7 +95,7 @@ struct Leadership<'a> {
     older_recheck: Recheck,
     /// The damage that was seen once in those other backups.
     older_suspicions: Suspicions,
-    /// The attempts to prove backups again that are marked as damaged.
+    /// The repeated proofs of backups that are marked as damaged.
     retrials: Retrials,
 }
 
@@ -155,17 +155,17 @@ impl<'a> Leadership<'a> {
     /// Reacts to the error of a round, and returns the pause before the next.
     fn handle_error(&mut self, error: &anyhow::Error, failures_in_a_row: &mut u32) -> Duration {
         let interval = self.shared.source.setup.config.interval;
-        let round = self.shared.round_duration();
+        let round_duration = self.shared.round_duration();
 
         if error.is::<Damage>() {
-            if !self.suspicions.confirms(error, round) {
+            if !self.suspicions.confirms(error, round_duration) {
                 self.shared.report(error, "the backup seems to be damaged, and will be read again");
                 // The replayed state is unusable after an error. Drop it, so that the next round rereads the whole
                 // backup.
                 if let Some(current) = &mut self.current {
                     current.proof = None;
                 }
-                return round;
+                return round_duration;
             }
 
             if self.mark_damage(error) {
@@ -182,7 +182,7 @@ impl<'a> Leadership<'a> {
         self.clean_up_after_failure();
 
         let pause = backoff(interval, *failures_in_a_row).min(RETRY_PAUSE_MAX);
-        if self.current.is_some() { pause.min(round) } else { pause }
+        if self.current.is_some() { pause.min(round_duration) } else { pause }
     }
 
     /// Sleeps for `pause`. Wakes early if the term ends, if the shipper closes the current backup, or if a downgrade
@@ -445,7 +445,7 @@ impl<'a> Leadership<'a> {
         self.current.as_ref().is_none_or(|current| current.is_outgrown)
     }
 
-    /// Fails if further work on a backup would be in vain.
+    /// Fails if the term has ended or the shipper has closed the backup, so that long work on it stops early.
     fn ensure_still_open(&self, folder: &str) -> Result<()> {
         ensure!(self.leads() && self.shared.shipper.is_open(folder), "backup {folder} gets no more changes");
         Ok(())
