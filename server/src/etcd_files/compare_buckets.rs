@@ -18,7 +18,7 @@ use std::path::Path;
 
 /// etcd raises a short TTL to a minimum that depends on the member's election timeout, so members may store different
 /// TTLs for one lease. This is the highest possible minimum, in seconds. All TTLs up to it are treated as equal.
-const LEAST_TTL_HIGHEST: i64 = 75;
+const HIGHEST_MINIMUM_TTL: i64 = 75;
 
 /// A piece of state, other than a key, that is compared as a unit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub fn difference(own: &StateMeta, wal_dir: &Path, older: &Older<'_>) -> Result<
 }
 
 /// The items that these uncommitted entries may change, truncated to the limits on what a member publishes.
-pub(super) fn open(steps: &[LoggedStep]) -> Vec<Item> {
+pub(super) fn uncommitted_items(steps: &[LoggedStep]) -> Vec<Item> {
     let is_short = |item: &Item| match item {
         Item::User(name) | Item::Role(name) => name.len() <= OPEN_NAME_BYTES_MAX,
         _ => true,
@@ -102,7 +102,7 @@ fn values(meta: &StateMeta) -> BTreeMap<Item, BTreeSet<Vec<u8>>> {
 
     values.insert(Item::Alarms, meta.alarms.iter().map(Message::encode_to_vec).collect());
     for lease in &meta.leases {
-        let ttl = lease.ttl.max(LEAST_TTL_HIGHEST);
+        let ttl = lease.ttl.max(HIGHEST_MINIMUM_TTL);
         values.insert(Item::Lease(lease.id), BTreeSet::from([ttl.to_be_bytes().to_vec()]));
     }
 

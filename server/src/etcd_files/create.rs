@@ -61,12 +61,12 @@ impl Place {
         // The WAL's file `pair` names its data directory. An import writes the path of the temporary folder there, and
         // the member's first start replaces it with the real path.
         let unfinished = Path::new(&wal_pair::real_path(&self.data_dir)).join(folder::UNFINISHED);
-        let is_of_unfinished = match wal_pair::Tie::read(&wal, "") {
+        let is_from_unfinished_import = match wal_pair::Tie::read(&wal, "") {
             Ok(Some(tie)) => Path::new(&tie.other) == unfinished,
             Ok(None) => folder::is_there(&unfinished)? && !wal_tag::is_in(&wal, "")?,
             Err(_) => false,
         };
-        if !is_of_unfinished {
+        if !is_from_unfinished_import {
             return Ok(None);
         }
 
@@ -183,8 +183,8 @@ pub fn begin(
     term: Term,
 ) -> Result<()> {
     // If an interrupted attempt has left a WAL, that WAL begins at the snapshot and must be opened from there.
-    let begun = if wal_pair::has_log(disk, WAL_DIR)? { base } else { None };
-    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), begun)?;
+    let existing_base = if wal_pair::has_log(disk, WAL_DIR)? { base } else { None };
+    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), existing_base)?;
 
     // A new log begins with a record of its base snapshot.
     let mut records = Vec::from_iter(base.map(|(index, term)| Record::Snapshot { index, term }));

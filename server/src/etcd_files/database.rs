@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 
 /// The log position at which every imported cluster begins. The source's own position cannot be used, because it may
 /// differ between members that have equal data.
-const FIRST: Position = Position { term: 1, index: 1 };
+const FIRST_POSITION: Position = Position { term: 1, index: 1 };
 
 /// The place of an entry in a log. The greater of two is the more up to date, by raft's rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +42,7 @@ pub(super) struct Version {
     pub(super) minor: u32,
 }
 
-/// Everything in a database, and what was applied to it since.
+/// The content of etcd's database, plus the WAL entries that were replayed on top of it.
 pub struct Content {
     /// Keys, leases, alarms and users.
     pub(super) state: State,
@@ -88,7 +88,8 @@ impl Content {
         Self::read_while(database, |_| ()).map(|(content, ())| content)
     }
 
-    /// Like [`Content::read`]. While it reads the keys, another thread runs `work` on the content without them.
+    /// Like [`Content::read`], and runs `work` on another thread while the keys load. `work` sees the content without
+    /// keys.
     pub(super) fn read_while<T: Send>(database: Database, work: impl FnOnce(&Self) -> T + Send) -> Result<(Self, T)> {
         let mut seen = Seen::default();
         let without_keys = Self::without_keys(database, &mut seen)?;
@@ -107,7 +108,7 @@ impl Content {
         let mut buckets: BTreeMap<_, _> = database.buckets(seen)?.into_iter().collect();
         let keys = buckets.remove(schema::KEY).context("it has no bucket `key`: it is no database of etcd")?;
         let small = SmallBuckets::read(&database, buckets, seen)?;
-        let state_meta = small.state(FIRST.index)?;
+        let state_meta = small.state(FIRST_POSITION.index)?;
 
         // A compaction may have removed the newest revision.
         let newest = database.last_key(&keys)?.as_deref().and_then(schema::Revision::decode);
@@ -153,7 +154,7 @@ impl Content {
         }
     }
 
-    /// The first entry of the WAL that has made a revision above `revision`, which must not be below the database's.
+    /// The first WAL entry that wrote a revision above `revision`. `revision` must be at least the database's.
     pub(super) fn first_entry_after(&self, revision: i64) -> Option<Index> {
         self.later_revisions.iter().find(|later| later.revision > revision).map(|later| later.index)
     }
@@ -196,7 +197,7 @@ impl Content {
 
         // Members with equal data must get equal states, so nothing may depend on the entries that led to the data.
         for lease in &mut leases {
-            lease.grant_index = FIRST.index;
+            lease.grant_index = FIRST_POSITION.index;
         }
         if let Some(auth) = &mut auth {
             for user in &mut auth.users {
@@ -205,9 +206,9 @@ impl Content {
         }
 
         StateMeta {
-            applied_index: FIRST.index,
-            applied_term: FIRST.term,
-            begins_at: FIRST.index,
+            applied_index: FIRST_POSITION.index,
+            applied_term: FIRST_POSITION.term,
+            begins_at: FIRST_POSITION.index,
             feature_level: feature_level::LEVEL,
             predecessors: self.members.predecessors(),
             quota_rules: self.quota_rules.clone(),
@@ -328,17 +329,17 @@ pub(super) fn applied_index(database: &Database) -> Result<Index> {
 struct Changes<'a> {
     entries: Entries<'a>,
     seen: Seen,
-    failed: Option<anyhow::Error>,
+    error: Option<anyhow::Error>,
 }
 
 impl<'a> Changes<'a> {
     fn new(entries: Entries<'a>, seen: Seen) -> Self {
-        Self { entries, seen, failed: None }
+        Self { entries, seen, error: None }
     }
 
     /// Fails if an error has ended the iteration.
     fn finish(self) -> Result<()> {
-        self.failed.map_or(Ok(()), Err)
+        self.error.map_or(Ok(()), Err)
     }
 
     fn read(&mut self) -> Result<Option<entry::Entry>> {
@@ -357,11 +358,11 @@ impl Iterator for Changes<'_> {
     type Item = entry::Entry;
 
     fn next(&mut self) -> Option<entry::Entry> {
-        if self.failed.is_some() {
+        if self.error.is_some() {
             return None;
         }
         self.read().unwrap_or_else(|error| {
-            self.failed = Some(error);
+            self.error = Some(error);
             None
         })
     }

@@ -25,11 +25,11 @@ pub struct Export<E> {
     layout: Layout,
     writer: Writer,
     sum: Sum,
-    next: Next,
+    next_part: Part,
 }
 
-/// The part of the snapshot that comes next.
-enum Next {
+/// The parts of a snapshot, in their order.
+enum Part {
     Metas,
     Pages,
     Sum,
@@ -52,8 +52,8 @@ impl<E: Iterator<Item = Result<Entry>>> Export<E> {
             writer.put(&key(revision, tombstone), &zeros[..wire_len as usize]);
         }
 
-        let layout = finish(&mut writer, &meta);
-        Ok(Self { meta, entries, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas })
+        let layout = finish_database(&mut writer, &meta);
+        Ok(Self { meta, entries, layout, writer: Writer::new(), sum: Sum::default(), next_part: Part::Metas })
     }
 
     /// Bytes of the database, without its checksum.
@@ -64,23 +64,23 @@ impl<E: Iterator<Item = Result<Entry>>> Export<E> {
     /// Makes the next part and passes it to `send`: about [`EXPORT_PART_BYTES`], and after the last one the
     /// checksum. Returns `None` once there is nothing left.
     pub fn next<T>(&mut self, send: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
-        match self.next {
-            Next::Metas => {
-                self.next = Next::Pages;
+        match self.next_part {
+            Part::Metas => {
+                self.next_part = Part::Pages;
                 let metas = self.layout.metas();
                 self.sum.add(&metas);
                 Ok(Some(send(&metas)))
             }
-            Next::Pages => {
+            Part::Pages => {
                 self.make_pages()?;
                 self.sum.add(self.writer.pages());
                 Ok(Some(send(self.writer.pages())))
             }
-            Next::Sum => {
-                self.next = Next::Nothing;
+            Part::Sum => {
+                self.next_part = Part::Nothing;
                 Ok(Some(send(std::mem::take(&mut self.sum).finish().as_ref())))
             }
-            Next::Nothing => Ok(None),
+            Part::Nothing => Ok(None),
         }
     }
 
@@ -124,9 +124,9 @@ impl<E: Iterator<Item = Result<Entry>>> Export<E> {
         while bytes < EXPORT_PART_BYTES {
             give_way();
             let Some(entry) = self.entries.next().transpose()? else {
-                let layout = finish(&mut self.writer, &self.meta);
+                let layout = finish_database(&mut self.writer, &self.meta);
                 ensure!(layout.metas() == self.layout.metas(), "the records are not those that were measured");
-                self.next = Next::Sum;
+                self.next_part = Part::Sum;
                 break;
             };
 
@@ -155,7 +155,7 @@ fn key(revision: mechi_core::types::Revision, tombstone: bool) -> Vec<u8> {
 }
 
 /// Ends the bucket of keys, and writes all others.
-fn finish(writer: &mut Writer, meta: &StateMeta) -> Layout {
+fn finish_database(writer: &mut Writer, meta: &StateMeta) -> Layout {
     writer.end_bucket(schema::KEY);
     for bucket in buckets::encode(meta) {
         for (key, value) in &bucket.entries {

@@ -80,8 +80,8 @@ impl Import {
             Kind::Snapshot => {
                 vec![format!("lost: all that the old cluster wrote after revision {revision}, if anything")]
             }
-            Kind::Database { data_dir } => without_directory(wanted, &content, data_dir.as_deref())?,
-            Kind::Directory { installed } => with_directory(wanted, &mut content, installed)?,
+            Kind::Database { data_dir } => check_lone_database(wanted, &content, data_dir.as_deref())?,
+            Kind::Directory { installed } => import_wal(wanted, &mut content, installed)?,
         };
 
         content.finish(wanted.bump)?;
@@ -141,7 +141,7 @@ fn closing_notes(wanted: &Wanted, old_members: &Members, fingerprint: Digest) ->
 
     let mut notes = vec![
         format!("the members of the old cluster must stay stopped, or two clusters take writes: {listed}"),
-        format!("fingerprint of the data: {:016x}", first_eight(fingerprint)),
+        format!("fingerprint of the data: {:016x}", leading_u64(fingerprint)),
     ];
     if wanted.members > 1 {
         notes.push(format!(
@@ -154,14 +154,14 @@ fn closing_notes(wanted: &Wanted, old_members: &Members, fingerprint: Digest) ->
 }
 
 /// Checks a database that comes without its WAL, and returns the notes. `data_dir` is the directory that it is in.
-fn without_directory(wanted: &Wanted, content: &Content, data_dir: Option<&Path>) -> Result<Vec<String>> {
+fn check_lone_database(wanted: &Wanted, content: &Content, data_dir: Option<&Path>) -> Result<Vec<String>> {
     check_members(wanted, &content.members)?;
 
     if let Some(data_dir) = data_dir
         && !wanted.without_wal
     {
         let tail = Tail::read(data_dir, &data_dir.join(directory::WAL), content, wal::Ending::Allocated)
-            .and_then(|tail| tail.reaching(content.applied.index));
+            .and_then(|tail| tail.ensure_reaches(content.applied.index));
         ensure!(
             tail.is_ok_and(|tail| tail.request_count() == 0),
             "the WAL of {0} may hold acknowledged writes that this file lacks: import the directory with \
@@ -175,7 +175,7 @@ fn without_directory(wanted: &Wanted, content: &Content, data_dir: Option<&Path>
 }
 
 /// Adds the WAL of a data directory to `content`, and returns the notes.
-fn with_directory(wanted: &Wanted, content: &mut Content, installed: Index) -> Result<Vec<String>> {
+fn import_wal(wanted: &Wanted, content: &mut Content, installed: Index) -> Result<Vec<String>> {
     let tail = match read_tail(wanted, content, installed) {
         Ok(tail) => tail,
         Err(why) if wanted.without_wal => {
@@ -214,7 +214,7 @@ fn read_tail(wanted: &Wanted, content: &Content, installed: Index) -> Result<Tai
     let usual_folder = wanted.path.join(directory::WAL);
     let folder = wanted.wal_dir.as_ref().unwrap_or(&usual_folder);
     let tail = Tail::read(&wanted.path, folder, content, wal::Ending::Allocated)
-        .and_then(|tail| tail.reaching(installed))
+        .and_then(|tail| tail.ensure_reaches(installed))
         .with_context(|| format!("read the WAL in {}", folder.display()))?;
 
     // If the data directory contains a WAL too, check that both WALs were written by the same member.
@@ -298,7 +298,7 @@ fn check_not_removed(wanted: &Wanted, tail: &Tail) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to make a part of a cluster into a cluster of its own: the rest may still run.
+/// Refuses a new cluster with fewer members than the old one, because the other old members may still be running.
 fn check_members(wanted: &Wanted, members: &Members) -> Result<()> {
     if wanted.allows_fewer_members {
         return Ok(());
@@ -346,7 +346,7 @@ fn fingerprint(content: &Content) -> Result<Digest> {
 
 /// The id of an imported cluster. It is neither 0, which means none, nor that of the `predecessor`.
 fn cluster_id(founded: u64, fingerprint: Digest, predecessor: u64) -> u64 {
-    let mut id = first_eight(digest::digest(&SHA256, &[&founded.to_be_bytes(), fingerprint.as_ref()].concat()));
+    let mut id = leading_u64(digest::digest(&SHA256, &[&founded.to_be_bytes(), fingerprint.as_ref()].concat()));
     while id == 0 || id == predecessor {
         id = id.wrapping_add(1);
     }
@@ -354,7 +354,7 @@ fn cluster_id(founded: u64, fingerprint: Digest, predecessor: u64) -> u64 {
 }
 
 /// The first eight bytes of a digest, as a number.
-pub(super) fn first_eight(digest: Digest) -> u64 {
+pub(super) fn leading_u64(digest: Digest) -> u64 {
     u64::from_be_bytes(*digest.as_ref().first_chunk().expect("a digest is longer"))
 }
 

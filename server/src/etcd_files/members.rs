@@ -96,11 +96,11 @@ impl Members {
 
         let (new, fields) = decode(&change.context)?;
         let is_promotion = fields["isPromote"] == true;
-        let has_own_urls = !self.is_any_url_taken(&new.peer_ur_ls, id);
-        let can_be_added = has_own_urls && !self.removed.contains(&id);
+        let has_unique_urls = !self.is_any_url_taken(&new.peer_ur_ls, id);
+        let can_be_added = has_unique_urls && !self.removed.contains(&id);
 
         match (kind, self.listed.get_mut(&id)) {
-            (Kind::Update, Some(member)) if has_own_urls => {
+            (Kind::Update, Some(member)) if has_unique_urls => {
                 member.peer_ur_ls = new.peer_ur_ls;
                 member.is_learner = new.is_learner;
             }
@@ -113,7 +113,7 @@ impl Members {
         Ok(())
     }
 
-    /// Whether another member than `id` has one of these peer URLs.
+    /// Whether a member other than `id` has one of these peer URLs.
     fn is_any_url_taken(&self, urls: &[String], id: u64) -> bool {
         let others = self.listed.values().filter(|other| other.id != id);
         others.flat_map(|other| &other.peer_ur_ls).any(|url| urls.contains(url))

@@ -27,7 +27,7 @@ pub struct Exports {
 }
 
 impl Exports {
-    /// Uses the member's reads.
+    /// Creates a source of exports that loads its records through `reads`.
     pub fn new(reads: Reads) -> Self {
         Self { reads, permits: Arc::new(Semaphore::new(EXPORTS_MAX)) }
     }

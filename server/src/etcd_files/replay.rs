@@ -31,7 +31,7 @@ use ring::digest::{SHA256, digest};
 const VERSION: Version = Version { major: 3, minor: 7 };
 
 /// etcd's minimum lease TTL in seconds, with the default `--election-timeout`.
-const LEAST_TTL: i64 = 2;
+const MINIMUM_TTL: i64 = 2;
 
 /// The length of bcrypt's salt.
 const SALT_BYTES: usize = 16;
@@ -61,7 +61,7 @@ impl Verdict {
 ///
 /// # Errors
 ///
-/// The outcome of an entry is not known, or a member cannot hold it.
+/// The outcome of an entry is not known, or the resulting state exceeds Mechi's limits.
 pub(super) fn replay(content: &mut Content, steps: Vec<LoggedStep>) -> Result<()> {
     // Look ahead for the cluster version, because a new cluster may log requests before the entry that sets it.
     for logged in &steps {
@@ -210,15 +210,19 @@ fn translate(state: &State, mut request: Request, etcd_index: Index) -> Result<O
     match &mut request {
         Request::UserAdd(user) if !user.options.unwrap_or_default().no_password => {
             let password = std::mem::take(&mut user.password);
-            let Some(hash) = hash(&user.hashed_password, &password, &user.name, etcd_index)? else { return Ok(None) };
+            let Some(hash) = password_hash(&user.hashed_password, &password, &user.name, etcd_index)? else {
+                return Ok(None);
+            };
             user.hashed_password = hash;
         }
         Request::UserChangePassword(user) if takes_password(state, &user.name) => {
             let password = std::mem::take(&mut user.password);
-            let Some(hash) = hash(&user.hashed_password, &password, &user.name, etcd_index)? else { return Ok(None) };
+            let Some(hash) = password_hash(&user.hashed_password, &password, &user.name, etcd_index)? else {
+                return Ok(None);
+            };
             user.hashed_password = hash;
         }
-        Request::LeaseGrant(grant) => grant.ttl = grant.ttl.max(LEAST_TTL),
+        Request::LeaseGrant(grant) => grant.ttl = grant.ttl.max(MINIMUM_TTL),
         Request::Alarm(alarm) => {
             let is_raised = alarm.action == AlarmAction::Activate as i32;
             ensure!(!is_raised || AlarmType::try_from(alarm.alarm).is_ok(), "alarm {} is not known", alarm.alarm);
@@ -238,7 +242,7 @@ fn takes_password(state: &State, name: &str) -> bool {
 ///
 /// etcd 3.4 logged the plaintext password instead of a hash. It is hashed here with a salt derived from the entry, so
 /// that all members compute the same hash.
-fn hash(hashed: &str, password: &str, name: &str, index: Index) -> Result<Option<String>> {
+fn password_hash(hashed: &str, password: &str, name: &str, index: Index) -> Result<Option<String>> {
     if !hashed.is_empty() || password.is_empty() {
         return STANDARD.decode(hashed).ok().map(String::from_utf8).transpose().context("the hash of a password");
     }

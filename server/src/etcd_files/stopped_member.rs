@@ -7,7 +7,7 @@
 use super::anchor::Mark;
 use super::compare_buckets::{self, Item};
 use super::database::{Content, Position};
-use super::import::first_eight;
+use super::import::leading_u64;
 use super::members::Members;
 use super::replay::replay;
 use super::requests::Step;
@@ -72,7 +72,7 @@ enum Obstacle {
     )]
     ShortWal { wal_last: Index, installed: Index },
     #[error("its WAL ends with a change of members that may not be committed: start etcd here until it is healthy")]
-    OpenChangeOfMembers,
+    UncommittedMemberChange,
     #[error("the alarm CORRUPT is raised for it: repair that under etcd first")]
     Corrupt,
 }
@@ -88,7 +88,7 @@ impl Stopped {
         Self::read_with(database, installed, data_dir, wal_dir)
     }
 
-    /// Reads a member that runs, with a snapshot of its cluster in place of its database.
+    /// Reads a running member, with a snapshot of its cluster in place of its database.
     pub fn read_beside(snapshot: Database, data_dir: &Path, wal_dir: &Path) -> Result<Self> {
         // The snapshot is not this member's own database, so there is no index (0) that its WAL must reach.
         Self::read_with(snapshot, 0, data_dir, wal_dir)
@@ -115,12 +115,13 @@ impl Stopped {
         let Tail { member, last, wal_last, term, committed, uncommitted, members, last_v2_write, marks, .. } = tail;
         let commit = committed.last().map_or(content.applied.index, |logged| logged.index);
         let may_change_members = uncommitted.iter().any(|logged| matches!(logged.step, Step::ConfChange(_)));
-        let open_items = compare_buckets::open(&uncommitted);
+        let open_items = compare_buckets::uncommitted_items(&uncommitted);
         let settled_sum = content_sum(&settled);
 
         // A failure of the replay is an obstacle, not an error.
         let replayed = replay(&mut content, committed);
-        let committed = (content.state.mvcc.revision(), content.state.mvcc.content_sum().wrapping_add(settled_sum));
+        let committed_keys =
+            (content.state.mvcc.revision(), content.state.mvcc.content_sum().wrapping_add(settled_sum));
         let replayed = replayed.and_then(|()| replay(&mut content, uncommitted));
         let has_v2_keys = has_v2_keys(data_dir, last_v2_write).context("read the files *.snap")?;
         let revision_bump = 0;
@@ -133,7 +134,7 @@ impl Stopped {
         let obstacle = match replayed {
             Err(why) => Some(Obstacle::Unappliable(why)),
             Ok(()) if wal_last < installed => Some(Obstacle::ShortWal { wal_last, installed }),
-            Ok(()) if may_change_members => Some(Obstacle::OpenChangeOfMembers),
+            Ok(()) if may_change_members => Some(Obstacle::UncommittedMemberChange),
             Ok(()) if is_corrupt(&meta, member) => Some(Obstacle::Corrupt),
             Ok(()) => None,
         };
@@ -146,7 +147,7 @@ impl Stopped {
             meta,
             tally,
             retained,
-            committed,
+            committed: committed_keys,
             has_v2_keys,
             obstacle,
             open_items,
@@ -316,5 +317,5 @@ fn has_v2_keys(data_dir: &Path, last_v2_write: Option<Index>) -> Result<bool> {
 /// A hash of a whole state.
 pub fn state_id(meta: &StateMeta, tally: Tally) -> u64 {
     let numbers = [tally.records, tally.bytes, tally.sum].map(u64::to_be_bytes).concat();
-    first_eight(digest(&SHA256, &[numbers, meta.encode_to_vec()].concat()))
+    leading_u64(digest(&SHA256, &[numbers, meta.encode_to_vec()].concat()))
 }

@@ -124,14 +124,16 @@ impl Tail {
             add_mark(&mut marks, entry);
         }
         marks.retain(|mark| mark.index >= wal.first);
-        let mut committed = decode_all(std::mem::take(&mut wal.entries))?;
-        for logged in &committed {
+        let mut unapplied = decode_all(std::mem::take(&mut wal.entries))?;
+        for logged in &unapplied {
             observe(logged.index, Some(&logged.step));
         }
-        let later_v2_write = committed.iter().rfind(|logged| matches!(logged.step, Step::V2Write));
+        let later_v2_write = unapplied.iter().rfind(|logged| matches!(logged.step, Step::V2Write));
         let last_v2_write = later_v2_write.map(|logged| logged.index).or(last_v2_write);
-        let committed_count = committed.partition_point(|logged| logged.index <= wal.commit);
-        let mut uncommitted = committed.split_off(committed_count);
+
+        let committed_count = unapplied.partition_point(|logged| logged.index <= wal.commit);
+        let mut uncommitted = unapplied.split_off(committed_count);
+        let mut committed = unapplied;
 
         // Find the members as etcd would at its next start.
         let member = wal.owner.member_id;
@@ -178,7 +180,7 @@ impl Tail {
     }
 
     /// Refuses a WAL that ends before the database's entry `index`.
-    pub(super) fn reaching(self, index: Index) -> Result<Self> {
+    pub(super) fn ensure_reaches(self, index: Index) -> Result<Self> {
         ensure!(self.wal_last >= index, "it ends at entry {}, before the database's entry {index}", self.wal_last);
         Ok(self)
     }

@@ -15,13 +15,13 @@ use mechi_proto::mechipb::command::Request;
 
 /// The search for the request that made the database's newest revision.
 pub(super) struct Witness {
-    /// The last put of the newest revision; `None` if that ends with a deletion, or nothing was written.
+    /// The last change of the newest revision, if it is a put.
     newest_put: Option<Record>,
     /// Whether no key was ever written to the database.
     is_blank: bool,
     /// Whether there are no alarms and authentication is off, so that etcd refuses no put for these reasons.
     accepts_all_puts: bool,
-    /// Whether some entry can have made the newest revision.
+    /// Whether some entry may have made the newest revision.
     is_found: bool,
     /// The last entry that certainly wrote a revision. The newest revision was written by this entry or a later one.
     certain_write: Option<Index>,
@@ -46,7 +46,7 @@ impl Witness {
             self.certain_write = None;
         }
 
-        // An unknown entry can have written anything.
+        // An unknown entry may have written anything.
         let Some(step) = step else {
             self.is_found = true;
             return;

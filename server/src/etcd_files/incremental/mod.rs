@@ -116,7 +116,7 @@ fn split(
         }
     };
 
-    // A few lookups show whether this is still the database that was prepared.
+    // Spot-check that this is still the database that was prepared: `is_stored` fails on a mismatch.
     let sample_distance = prepared.len().div_ceil(SAMPLES_MAX).max(1);
     for sample in prepared.iter().rev().step_by(sample_distance) {
         is_stored(sample.summary)?;
@@ -254,7 +254,7 @@ impl Touched {
         self.bytes += key.len() + range_end.len();
 
         // The new range absorbs all that it overlaps.
-        let first = self.range_with(key).unwrap_or(&key[..]).to_vec();
+        let first = self.start_of_range_containing(key).unwrap_or(&key[..]).to_vec();
         let later = self.ranges.range(first.clone()..).map(|(other, _)| other);
         let overlapped: Vec<_> = later.take_while(|other| is_before(other, end.as_deref())).cloned().collect();
         for other in overlapped {
@@ -266,7 +266,7 @@ impl Touched {
     }
 
     /// The first key of the range that contains `key`.
-    fn range_with(&self, key: &[u8]) -> Option<&[u8]> {
+    fn start_of_range_containing(&self, key: &[u8]) -> Option<&[u8]> {
         let up_to_key = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
         let (first, end) = self.ranges.range::<[u8], _>(up_to_key).next_back()?;
         is_before(key, end.as_deref()).then_some(&first[..])
@@ -275,7 +275,7 @@ impl Touched {
     /// Whether an entry has named the key of a record, or its lease.
     fn has(&self, head: &Head) -> bool {
         let key = head.record.key();
-        self.keys.contains(key) || self.leases.contains(&head.lease) || self.range_with(key).is_some()
+        self.keys.contains(key) || self.leases.contains(&head.lease) || self.start_of_range_containing(key).is_some()
     }
 }
 
