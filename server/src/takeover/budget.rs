@@ -174,7 +174,7 @@ mod tests {
         assert!(preparation.allows_extension(data).unwrap());
 
         std::fs::create_dir(directory.path(STATES)).unwrap();
-        std::fs::File::create(directory.path(STATES).join("garbage")).unwrap().set_len(switch.bytes()).unwrap();
+        std::fs::File::create(directory.path(STATES).join("garbage")).unwrap().set_len(switch.bytes_max()).unwrap();
         assert!(!preparation.allows_extension(data).unwrap());
         assert!(switch.allows_extension(data).unwrap());
     }

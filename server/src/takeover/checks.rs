@@ -32,7 +32,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
     match directory.is_etcds() {
         Ok(true) => {}
         Ok(false) => {
-            check_other_start(config, &directory)?;
+            check_start_without_takeover(config, &directory)?;
             recover::check_flags(config)?;
             return Ok(None);
         }
@@ -44,7 +44,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
         Some(Record { standing: None, .. }) => {
             return Ok(Some(vec![format!("a start resumes the takeover of data directory {shown}")]));
         }
-        Some(_) => bail!(put_back(config)),
+        Some(_) => bail!(put_back_message(config)),
     }
 
     let mut warnings = vec![format!("data directory {shown} is etcd's: a start takes this member over")];
@@ -60,7 +60,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
 }
 
 /// The error message for a directory into which etcd's files were moved back after the takeover had moved them aside.
-pub(super) fn put_back(config: &Config) -> String {
+pub(super) fn put_back_message(config: &Config) -> String {
     let shown = config.data_dir.display();
     format!(
         "etcd's files were put back into data directory {shown} after mechi had begun to take it over, and may lack \
@@ -69,7 +69,7 @@ pub(super) fn put_back(config: &Config) -> String {
 }
 
 /// Checks a data directory that is not etcd's.
-pub(super) fn check_other_start(config: &Config, directory: &Directory) -> Result<()> {
+pub(super) fn check_start_without_takeover(config: &Config, directory: &Directory) -> Result<()> {
     refuse_empty_start(config, directory)?;
     folder::refuse_foreign(&directory.disk)
 }

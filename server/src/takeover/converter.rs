@@ -64,13 +64,13 @@ impl Converter {
         Ok(())
     }
 
-    /// Reads a member from the preparation and from what has changed `since`.
+    /// Reconstructs the stopped etcd's data from the preparation and the changes since it was made.
     pub(super) fn read(&self, since: Since) -> Result<Stopped> {
         let prepared = self.prepared.lock();
         since.onto(prepared.as_ref().context("the preparation is gone")?.heads(), self.directory.disk.root())
     }
 
-    /// Removes the preparation and all states. Only before the fence.
+    /// Removes the preparation and all states. Call it only before the fence.
     pub(super) fn discard(&self) -> Result<()> {
         // An error of the close does not matter: the files are deleted next.
         drop(self.prepared.lock().take().map(Prepared::close));
@@ -89,7 +89,7 @@ impl Converter {
     }
 
     /// Records the preparation's anchor. The caller must know that its records up to revision `through` equal etcd's.
-    pub(super) fn anchor(&self, stopped: &Stopped, through: i64) -> Result<()> {
+    pub(super) fn set_anchor(&self, stopped: &Stopped, through: i64) -> Result<()> {
         let Some(entry) = stopped.anchor(through) else { return Ok(()) };
         prepared::set_anchor(&self.directory.disk, stopped.member, entry)
     }
@@ -99,10 +99,10 @@ impl Converter {
         self.is_cancelled.store(true, Relaxed);
     }
 
-    /// Brings the preparation up to revision `through` of a member's files. Only before the fence.
+    /// Brings the preparation up to revision `through` of a member's files. Call it only before the fence.
     pub(super) fn prepare(&self, stopped: &Stopped, through: i64, work: Work<'_>) -> Result<()> {
         let mut slot = self.prepared.lock();
-        let tombstones = self.fit_within(&mut slot, stopped, work.budget)?.unwrap_or_default();
+        let tombstones = self.fit_within_budget(&mut slot, stopped, work.budget)?.unwrap_or_default();
 
         // The slot stays empty after an error, because the preparation may then be half extended.
         let mut prepared = match slot.take() {
@@ -115,12 +115,12 @@ impl Converter {
         Ok(())
     }
 
-    /// Writes a member's own state. Only before the fence.
+    /// Writes a member's own state. Call it only before the fence.
     pub(super) fn convert(&self, stopped: &Stopped, state: u64, work: Work<'_>) -> Result<()> {
         // If no preparation fits, the first round makes one, and the second uses it.
         for _ in 0..2 {
             let mut slot = self.prepared.lock();
-            let tombstones = self.fit_within(&mut slot, stopped, work.budget)?;
+            let tombstones = self.fit_within_budget(&mut slot, stopped, work.budget)?;
             if let Some((tombstones, prepared)) = tombstones.zip(slot.as_ref()) {
                 let revision = prepared.last().main;
                 tracing::info!(revision, "converts only the changes after the preparation");
@@ -203,7 +203,7 @@ impl Converter {
     }
 
     /// Like [`Self::fit`] for a member's own state; it also sets a preparation aside that would exceed the budget.
-    fn fit_within(
+    fn fit_within_budget(
         &self,
         slot: &mut Option<Prepared>,
         stopped: &Stopped,

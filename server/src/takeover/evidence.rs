@@ -32,7 +32,7 @@ struct Stored {
 }
 
 /// The value of [`Stored::found_by`] for this member now.
-fn finder(own: &Standing) -> (u64, u64, (Term, Index)) {
+fn found_by(own: &Standing) -> (u64, u64, (Term, Index)) {
     (own.cluster, own.log.member, own.log.last)
 }
 
@@ -40,14 +40,14 @@ fn finder(own: &Standing) -> (u64, u64, (Term, Index)) {
 pub(super) fn load(directory: &Directory, own: &Standing) -> Vec<u64> {
     let text = std::fs::read_to_string(directory.path(&join(STATES, EVIDENCE))).unwrap_or_default();
     match directory::decode::<Stored>(&text) {
-        Ok(stored) if stored.found_by == finder(own) => stored.etcds,
+        Ok(stored) if stored.found_by == found_by(own) => stored.etcds,
         _ => Vec::new(),
     }
 }
 
 /// Durably stores the ids of the members whose key hashes were equal.
 pub(super) fn store(directory: &Directory, own: &Standing) -> Result<()> {
-    let text = directory::encode(NOTICE, &Stored { found_by: finder(own), etcds: own.evidence.etcds.clone() })?;
+    let text = directory::encode(NOTICE, &Stored { found_by: found_by(own), etcds: own.evidence.etcds.clone() })?;
     folder::ensure(&directory.disk, &directory.path(STATES), "the folder")?;
     Ok(disk::write_atomic(&directory.disk, &join(STATES, EVIDENCE), text.as_bytes())?)
 }

@@ -42,7 +42,7 @@ pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// unreachable while it rebinds its listeners.
 pub(super) const HURRY_TIME: Duration = Duration::from_secs(1);
 
-/// The time after which an unchanged state is logged again.
+/// The time after which an unchanged progress report is logged again.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time that open requests get before the listeners are bound again for the member.
@@ -58,12 +58,12 @@ pub(super) const OWN_URL_TIME_MAX: Duration = Duration::from_millis(300);
 /// The timeout for an etcd to hash its keys. An etcd that exceeds it is treated as having different keys.
 pub(super) const HASH_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// How often the hashes of the running etcds are compared before they are treated as different. A compaction or a
+/// How many times the hashes of the running etcds are compared before they are treated as different. A compaction or a
 /// lagging member can make a single comparison fail.
 pub(super) const HASH_ATTEMPTS_MAX: usize = 5;
 
-/// How often `mechi prepare` tries to read a running etcd's files. A concurrent compaction or write can make a single
-/// attempt fail.
+/// How many times `mechi prepare` tries to read a running etcd's files. A concurrent compaction or write can make a
+/// single attempt fail.
 pub(super) const READ_ATTEMPTS_MAX: usize = 2;
 
 /// The time between two comparisons of etcd's members, or two reads of a running etcd's files.

@@ -52,7 +52,7 @@ use crate::storage::recovery::identity;
 use crate::tls::Sides;
 use anyhow::{Context, Result, anyhow, ensure};
 use budget::Budget;
-use checks::{check_decision, check_flags, check_member, check_other_start, put_back};
+use checks::{check_decision, check_flags, check_member, check_start_without_takeover, put_back_message};
 use converter::{Converter, Work};
 use decide::{Log, Stage, Standing, Step};
 use directory::{Directory, KEPT, REPLACE, Record, STATES, fence_file};
@@ -124,8 +124,8 @@ impl<'a> Takeover<'a> {
     pub fn find(config: &'a Config) -> Result<Option<Self>> {
         let directory = Directory::new(config);
         if !has_unfinished_record(&directory)? && !directory.is_etcds()? {
-            ensure!(!directory.has(STATES)? || directory.has(identity::PATH)?, directory.lost());
-            check_other_start(config, &directory)?;
+            ensure!(!directory.has(STATES)? || directory.has(identity::PATH)?, directory.lost_files_message());
+            check_start_without_takeover(config, &directory)?;
             return Ok(None);
         }
 
@@ -249,7 +249,7 @@ impl<'a> Takeover<'a> {
         let Agreement { own, files, asker, hash_comparison, .. } = agreement;
         if let Some(etcds) = hash_comparison.as_mut().and_then(|result| result.try_recv().ok()) {
             *hash_comparison = None;
-            self.note_equal(own, etcds);
+            self.record_equal_etcds(own, etcds);
         }
 
         let Some(files) = files else { return Ok(()) };
@@ -342,7 +342,7 @@ impl<'a> Takeover<'a> {
     }
 
     /// Adds the members that had equal keys under etcd to this member's evidence.
-    fn note_equal(&self, own: &mut Standing, etcds: Vec<u64>) {
+    fn record_equal_etcds(&self, own: &mut Standing, etcds: Vec<u64>) {
         if etcds.is_empty() {
             return;
         }
@@ -370,7 +370,7 @@ impl<'a> Takeover<'a> {
             let work = Work { budget: &budget, progress: &progress };
             converter.undo_on_error(|| {
                 converter.prepare(&stopped, stopped.committed_revision(), work)?;
-                converter.anchor(&stopped, stopped.committed_revision())?;
+                converter.set_anchor(&stopped, stopped.committed_revision())?;
                 converter.convert(&stopped, state, work)
             })
         };
@@ -464,19 +464,19 @@ fn has_unfinished_record(directory: &Directory) -> Result<bool> {
             tracing::warn!(error = format!("{why:#}"), "members that still run etcd cannot follow this one");
             Ok(false)
         }
-        Err(why) => Err(why.context(directory.lost())),
+        Err(why) => Err(why.context(directory.lost_files_message())),
     }
 }
 
 /// Checks that a fenced directory still fits its recorded `standing`.
 fn check_fenced(config: &Config, directory: &Directory, standing: &Standing) -> Result<()> {
-    ensure!(!directory.is_etcds()?, put_back(config));
+    ensure!(!directory.is_etcds()?, put_back_message(config));
 
     // Until a log is chosen, the other members may ask for each state that this one has announced.
     if standing.decided.is_none() {
-        ensure!(directory.holds(standing.log.state)?, directory.lost());
+        ensure!(directory.holds(standing.log.state)?, directory.lost_files_message());
         if let Some(vote) = &standing.accepted {
-            ensure!(directory.holds(vote.log.state)?, directory.lost());
+            ensure!(directory.holds(vote.log.state)?, directory.lost_files_message());
         }
     }
     Ok(())
@@ -507,7 +507,7 @@ fn spawn_hash_comparison(
     rx
 }
 
-/// The standings of the other members, one of each.
+/// The standings of the other members, one per member.
 ///
 /// # Errors
 ///

@@ -25,7 +25,7 @@ impl Report {
         *self.state.lock() = state;
     }
 
-    /// Sets the progress of some `work`, in steps of a tenth.
+    /// Sets the progress of some `work`, rounded down to a multiple of 10%.
     pub(super) fn progress(&self, work: &str, done: u64, all: u64) {
         self.set(format!("{work}: {}%", done * 10 / all.max(1) * 10));
     }

@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::thread;
 use tokio::sync::oneshot;
 
-/// A member as it was read.
+/// The result of reading etcd's files.
 pub(super) struct Reading {
     pub(super) stopped: Arc<Stopped>,
     /// Whether its older records are the preparation's, and were not read from etcd's database.
     pub(super) is_anchored: bool,
 }
 
-/// Reads the member, and opens its preparation meanwhile. It blocks.
+/// Reads etcd's files, and opens the preparation in parallel. It blocks.
 ///
 /// # Errors
 ///
@@ -62,7 +62,7 @@ fn while_opening<T>(converter: &Converter, verify: Verify, work: impl FnOnce() -
 /// Starts the audit thread, which compares each record with etcd's database. The file is already open, so the takeover
 /// can move it meanwhile. The thread logs its result, and sends any difference to the returned receiver.
 pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::Error>> {
-    let (found, difference) = oneshot::channel();
+    let (difference_tx, difference_rx) = oneshot::channel();
     let audit = move || {
         thread::sleep(AUDIT_DELAY);
         match stopped.compare_with_database() {
@@ -74,11 +74,11 @@ pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::E
                      records: do not delete {KEPT} before you know why"
                 );
                 // The receiver is gone if the takeover has already finished.
-                drop(found.send(anyhow!("etcd's database differs from the preparation: {why:#}")));
+                drop(difference_tx.send(anyhow!("etcd's database differs from the preparation: {why:#}")));
             }
         }
     };
 
     thread::Builder::new().name("takeover-audit".into()).spawn(audit).context("start a thread")?;
-    Ok(difference)
+    Ok(difference_rx)
 }

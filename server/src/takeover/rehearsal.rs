@@ -52,15 +52,15 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
     }
 
     // Compare now, so that a wrong snapshot is refused before it replaces an earlier preparation. Skip this if etcd is
-    // compacted up to its newest revision, where the index may return the hash that was saved by the compaction. `make`
-    // compares the finished preparation in either case.
+    // compacted up to its newest revision, where the index may return the hash that was saved by the compaction.
+    // `prepare_and_verify` compares the finished preparation in either case.
     if hash.newest != hash.compact_revision {
-        compare(stopped.keys(), hash)?;
+        check_hash(stopped.keys(), hash)?;
     }
 
     let converter = Converter::new(&directory);
-    let made = match make(&converter, &stopped, hash, &budget, report) {
-        Ok(made) => made,
+    let verified = match prepare_and_verify(&converter, &stopped, hash, &budget, report) {
+        Ok(verified) => verified,
         Err(why) => {
             converter.discard()?;
             directory.remove_states()?;
@@ -70,16 +70,16 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
 
     let mut lines = vec![format!(
         "prepared {} keys at revision {} in {}; HashKV {} equals etcd's",
-        made.keys,
+        verified.keys,
         hash.newest,
         directory.path(STATES).display(),
         hash.value
     )];
     lines.extend(notes(config, &stopped));
 
-    // A start with an anchor reads only what has changed since the preparation.
-    let read_time = if stopped.anchor(hash.newest).is_some() { 2 * made.open_time } else { read_time };
-    lines.push(estimate_pause(&made, read_time));
+    // With an anchor, a start reads only what has changed since. Estimate that from the time to open the preparation.
+    let read_time = if stopped.anchor(hash.newest).is_some() { 2 * verified.open_time } else { read_time };
+    lines.push(estimate_pause(&verified, read_time));
     Ok(lines)
 }
 
@@ -111,10 +111,10 @@ fn check_member_and_space(config: &Config, directory: &Directory, stopped: &Stop
 }
 
 /// Says for how long writes would pause, if a start needs `read_time` for etcd's files.
-fn estimate_pause(made: &Made, read_time: Duration) -> String {
+fn estimate_pause(verified: &Verified, read_time: Duration) -> String {
     // A start opens the preparation while it reads. After the switch, the member opens it again and builds its index.
-    let before_switch = read_time.max(made.open_time);
-    let after_switch = made.open_time + made.index_time;
+    let before_switch = read_time.max(verified.open_time);
+    let after_switch = verified.open_time + verified.index_time;
     let pause = before_switch + SWITCH_TIME + after_switch;
     format!(
         "a start would be accepted; writes would pause for about {:.1} s, or {:.1} s if a kubelet restarts the member",
@@ -131,15 +131,21 @@ struct Running {
     read_time: Duration,
 }
 
-/// A preparation that is verified, and how long its loading took.
-struct Made {
+/// The size of a verified preparation, and how long it took to load.
+struct Verified {
     keys: u64,
     open_time: Duration,
     index_time: Duration,
 }
 
 /// Makes or extends the preparation, reads it back, and anchors it if it has etcd's `hash`.
-fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, report: &dyn Fn(&str)) -> Result<Made> {
+fn prepare_and_verify(
+    converter: &Converter,
+    stopped: &Stopped,
+    hash: Hash,
+    budget: &Budget,
+    report: &dyn Fn(&str),
+) -> Result<Verified> {
     let reported_tenths = Cell::new(None);
     let progress = |done: u64, all: u64| {
         let tenths = done * 10 / all.max(1);
@@ -162,10 +168,10 @@ fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, r
 
     let mvcc = Mvcc::restore(hash.newest, hash.compact_revision, heads)?.mvcc;
     let index_time = began.elapsed() - open_time;
-    compare(&mvcc, hash).context("the result is wrong")?;
+    check_hash(&mvcc, hash).context("the result is wrong")?;
 
-    converter.anchor(stopped, hash.newest)?;
-    Ok(Made { keys: mvcc.live_keys(), open_time, index_time })
+    converter.set_anchor(stopped, hash.newest)?;
+    Ok(Verified { keys: mvcc.live_keys(), open_time, index_time })
 }
 
 /// The user of the process that has locked etcd's database, or else the owner of that file. The directory's owner would
@@ -192,7 +198,7 @@ fn user_of_lock_holder(file: &fs::Metadata) -> Option<u32> {
 }
 
 /// Checks that these keys have etcd's hash.
-fn compare(keys: &Mvcc, etcds: Hash) -> Result<()> {
+fn check_hash(keys: &Mvcc, etcds: Hash) -> Result<()> {
     let revision = if keys.revision() == etcds.newest { NEWEST_REVISION } else { etcds.newest };
     let mut job = HashJob::new(keys, revision)?;
     while job.step(keys)? {}
@@ -255,7 +261,7 @@ fn read_once(snapshot: Database, data_dir: &Path, wal_dir: &Path, hash: Hash) ->
     Ok(Running { stopped, hash, read_time: began.elapsed() })
 }
 
-/// Asks this member's etcd for its hash, only at the URLs that the flags advertise for this member.
+/// Asks this member's etcd for its hash. It tries only the URLs in `--initial-advertise-peer-urls`.
 async fn own_hash(asker: &Asker, cluster: u64) -> Result<Hash> {
     let urls = &asker.config.advertise_peer_urls;
     if let Some(tls) = &asker.tls {

@@ -177,7 +177,7 @@ fn is_confirmed_by(comparison: fn(&Standing, &Standing) -> Option<bool>, own: &S
 
 /// Whether `own` is part of a majority that has converted, and whose newest log is confirmed.
 fn can_fence(own: &Standing, voters: &[&Standing]) -> bool {
-    let converted = up_to_confirmed(have_reached(Stage::Converted, own, voters));
+    let converted = no_newer_than_confirmed(have_reached(Stage::Converted, own, voters));
     converted.len() >= own.log.quorum() && converted.iter().any(|voter| voter.log.member == own.log.member)
 }
 
@@ -188,7 +188,7 @@ fn have_reached<'a>(stage: Stage, own: &Standing, voters: &[&'a Standing]) -> Ve
 
 /// The members whose logs are no newer than the newest confirmed one. If they are a majority, that log has every
 /// committed entry.
-fn up_to_confirmed(mut members: Vec<&Standing>) -> Vec<&Standing> {
+fn no_newer_than_confirmed(mut members: Vec<&Standing>) -> Vec<&Standing> {
     let confirmed = members.iter().filter(|member| !member.evidence.is_doubtful);
     let Some(newest) = confirmed.map(|member| member.log.last).max() else { return Vec::new() };
 
@@ -230,7 +230,7 @@ fn choose(own: &Standing, fenced: &[&Standing]) -> Step {
         }
     }
 
-    // If the ballot's owner is not heard, the voter with the lowest id begins a new ballot.
+    // If the ballot's owner does not respond, the voter with the lowest id begins a new ballot.
     let is_owner_heard = fenced.iter().any(|voter| voter.log.member == ballot.owner);
     let has_lowest_id = fenced.iter().all(|voter| voter.log.member >= own_id);
     let needs_new_ballot = fenced.len() >= quorum && !is_owner_heard;
@@ -252,7 +252,7 @@ fn propose(promisers: Vec<&Standing>, newest_vote: Option<&Vote>, quorum: usize)
     }
 
     let highest_term = promisers.iter().map(|voter| voter.log.term).max().unwrap_or(0);
-    let majority = up_to_confirmed(promisers);
+    let majority = no_newer_than_confirmed(promisers);
     if majority.len() < quorum {
         return None;
     }

@@ -173,8 +173,8 @@ impl Prepared {
         ensure!(garbage_bytes <= GARBAGE_BYTES_MAX.max(3 * kept_bytes), "etcd has compacted most of it since");
 
         // The tombstones take the next sub-revisions of that revision, so no later record may use those.
-        let is_last_whole = wanted.after(last).iter().all(|later| later.revision.main > last.main);
-        ensure!(orphaned_keys.is_empty() || is_last_whole, "it has only a part of revision {last}");
+        let is_last_revision_complete = wanted.after(last).iter().all(|later| later.revision.main > last.main);
+        ensure!(orphaned_keys.is_empty() || is_last_revision_complete, "it has only a part of revision {last}");
 
         let mut tombstones = Vec::new();
         for (key, sub) in BTreeSet::from_iter(orphaned_keys).into_iter().zip(last.sub + 1..) {
@@ -399,7 +399,7 @@ pub(super) fn tally(records: &[Summary]) -> Tally {
 fn encode(records: &[Summary]) -> Vec<u8> {
     let mut file = Vec::with_capacity(records.len() * SUMMARY_BYTES);
     for Summary { revision, tombstone, crc, wire_len } in records.iter().copied() {
-        file.extend({ revision.main }.to_le_bytes());
+        file.extend(i64::to_le_bytes(revision.main));
         file.extend([revision.sub, crc, wire_len].map(u32::to_le_bytes).as_flattened());
         file.push(tombstone.into());
     }
