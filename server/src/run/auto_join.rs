@@ -21,7 +21,8 @@ use mechi_core::outcome::Error;
 use std::sync::Arc;
 
 /// Waits until a new member knows whether it founds a cluster or joins one, and returns the configuration for that. It
-/// serves the peer and metrics URLs meanwhile. Any other member gets `config` back unchanged.
+/// serves the peer and metrics URLs meanwhile. If the member has usable data, or no `--auto-join`, it returns `config`
+/// unchanged.
 pub(super) async fn decide(config: &Config, tls: &Sides) -> Result<Config> {
     let Some(newcomer) = Newcomer::find(config)? else { return Ok(config.clone()) };
     let current = CurrentMember::default();

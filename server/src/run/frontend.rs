@@ -1,4 +1,4 @@
-//! Connects the listeners to the services, and those to whichever member is open.
+//! Connects the listeners to the gRPC and HTTP services, and the services to the currently open member.
 
 use super::auto_join;
 use crate::api::current_member::CurrentMember;

@@ -115,7 +115,7 @@ impl Handlers {
 
 /// Why a stop is cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cut {
+enum CutOffReason {
     SecondSignal(&'static str),
     TimeIsUp,
 }
@@ -125,15 +125,15 @@ async fn until_cut_off(
     mut next_signal: impl AsyncFnMut() -> Received,
     request_stop: &watch::Sender<bool>,
     timeout: Duration,
-) -> Cut {
+) -> CutOffReason {
     let signal = next_stop_signal(&mut next_signal).await;
     tracing::info!(signal, "received signal; shutting down");
     allow_exit_on_full_disk();
     request_stop.send_replace(true);
 
     tokio::select! {
-        second = next_stop_signal(&mut next_signal) => Cut::SecondSignal(second),
-        () = tokio::time::sleep(timeout) => Cut::TimeIsUp,
+        second = next_stop_signal(&mut next_signal) => CutOffReason::SecondSignal(second),
+        () = tokio::time::sleep(timeout) => CutOffReason::TimeIsUp,
     }
 }
 
@@ -148,10 +148,12 @@ async fn next_stop_signal(next_signal: &mut impl AsyncFnMut() -> Received) -> &'
 }
 
 /// Ends the process without an orderly stop. No acknowledged write is lost, because the WAL holds them all durably.
-fn cut_off(cut: Cut, awaited: &str) -> ! {
+fn cut_off(cut: CutOffReason, awaited: &str) -> ! {
     match cut {
-        Cut::SecondSignal(signal) => tracing::warn!(signal, "received a second signal; the process ends at once"),
-        Cut::TimeIsUp => {
+        CutOffReason::SecondSignal(signal) => {
+            tracing::warn!(signal, "received a second signal; the process ends at once")
+        }
+        CutOffReason::TimeIsUp => {
             let threads = running_threads().join(",");
             tracing::error!(awaited, threads, "the stop took longer than {STOP_TIME_MAX:?} and is cut off");
         }
@@ -181,7 +183,7 @@ mod tests {
     use super::*;
 
     /// Plays these signals; returns how the stop was cut off.
-    async fn play(signals: &[Received]) -> Cut {
+    async fn play(signals: &[Received]) -> CutOffReason {
         let (tell, told) = watch::channel(false);
         let mut signals = signals.iter().copied();
         let next = async || match signals.next() {
@@ -196,8 +198,8 @@ mod tests {
     #[tokio::test]
     async fn a_stop_is_cut_off_by_a_second_signal_or_when_its_time_is_up() {
         use Received::{ReopenLogs, Stop};
-        assert_eq!(play(&[ReopenLogs, Stop("a"), ReopenLogs]).await, Cut::TimeIsUp);
-        assert_eq!(play(&[Stop("a"), ReopenLogs, Stop("b")]).await, Cut::SecondSignal("b"));
+        assert_eq!(play(&[ReopenLogs, Stop("a"), ReopenLogs]).await, CutOffReason::TimeIsUp);
+        assert_eq!(play(&[Stop("a"), ReopenLogs, Stop("b")]).await, CutOffReason::SecondSignal("b"));
     }
 
     #[test]

@@ -45,8 +45,8 @@ pub(super) struct Supervisor<'a> {
     frontend: Frontend<'a>,
     tls: Sides,
     surroundings: Surroundings,
-    /// The open member's requests to be stopped.
-    reopens: mpsc::Receiver<Reopen>,
+    /// Receives the open member's requests to be reopened, or to be stopped for good.
+    reopen_requests: mpsc::Receiver<Reopen>,
     signals: Signals,
     divergences: Divergences,
     began: Instant,
@@ -91,7 +91,7 @@ impl<'a> Supervisor<'a> {
         let certificate_reload = background::reload_certificates(&tls, &metrics);
         let frontend = Frontend::new(config, listeners, metrics.clone())?;
 
-        let (reopen, reopens) = mpsc::channel(1);
+        let (reopen, reopen_requests) = mpsc::channel(1);
         let surroundings = Surroundings { metrics, reopen, jwt, backups, tls: tls.peers.clone() };
         Ok(Self {
             config,
@@ -99,7 +99,7 @@ impl<'a> Supervisor<'a> {
             frontend,
             tls,
             surroundings,
-            reopens,
+            reopen_requests,
             signals,
             divergences: Divergences::default(),
             began: Instant::now(),
@@ -155,7 +155,7 @@ impl<'a> Supervisor<'a> {
     /// Opens the member, serves it, and stops it. Returns why it has stopped.
     async fn run_one_opening(&mut self) -> Result<End> {
         // Discard pending requests to reopen, since this opening satisfies them.
-        while self.reopens.try_recv().is_ok() {}
+        while self.reopen_requests.try_recv().is_ok() {}
         self.frontend.current.set_starting();
 
         let loaded = match Loaded::open(self.config, &self.bootstrap, &self.surroundings) {
@@ -216,19 +216,19 @@ impl<'a> Supervisor<'a> {
         Ok(consulted?.map(|removal| End::Reopen(Reopen::Removed(removal))))
     }
 
-    /// Waits until the member can serve clients. Returns `None` then, or else why it must stop before that.
+    /// Waits until the member can serve clients. Returns `None` once it can, or the reason why it must stop first.
     async fn wait_until_ready(&mut self, member: &Member) -> Result<Option<End>> {
         let settled = tokio::select! {
             settled = self.bootstrap.settle(&member.handle, self.config) => settled,
             never = self.frontend.serve_snapshots_without_quorum(&member.handle) => match never {},
             () = self.signals.stop_requested() => return Ok(Some(End::Signal)),
-            Some(why) = self.reopens.recv() => return Ok(Some(End::Reopen(why))),
+            Some(why) = self.reopen_requests.recv() => return Ok(Some(End::Reopen(why))),
         };
 
         if let Err(error) = settled {
             // The error may only be a symptom, for example of a lost database. If the member has asked to be reopened,
             // that request has the real cause.
-            return match self.reopens.try_recv() {
+            return match self.reopen_requests.try_recv() {
                 Ok(why) => Ok(Some(End::Reopen(why))),
                 Err(_) => Err(error.context("begin the cluster")),
             };
@@ -254,7 +254,7 @@ impl<'a> Supervisor<'a> {
 
         tokio::select! {
             () = self.signals.stop_requested() => End::Signal,
-            Some(why) = self.reopens.recv() => End::Reopen(why),
+            Some(why) = self.reopen_requests.recv() => End::Reopen(why),
         }
     }
 
