@@ -33,7 +33,8 @@ use std::time::{Duration, Instant};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The warning for a restore that cannot determine which changes, other than those of keys, it undoes.
-const UNLISTED: &str = "later changes of users, roles and authentication are undone, and cannot be listed";
+const UNLISTED_CHANGES_WARNING: &str =
+    "later changes of users, roles and authentication are undone, and cannot be listed";
 
 const EXAMPLES: &str = "\
 A restore reads and checks all that it needs before it writes. A data directory begins a new cluster: stop all members
@@ -165,7 +166,7 @@ pub fn run(args: &[OsString]) -> ExitCode {
 }
 
 /// Returns a callback that prints a `line` about its progress, at most once in [`PROGRESS_INTERVAL`].
-fn progress(line: impl Fn(u64, u64) -> String) -> impl Fn(u64, u64) {
+fn progress_printer(line: impl Fn(u64, u64) -> String) -> impl Fn(u64, u64) {
     let printed_at = Cell::new(Instant::now());
     move |done, all| {
         if printed_at.get().elapsed() >= PROGRESS_INTERVAL {
@@ -226,7 +227,7 @@ impl Source {
         moment: Option<Moment>,
         near: &Path,
     ) -> Result<Restored> {
-        let progress = progress(|done, all| format!("{}: read {done} of {all} objects", backup.name()));
+        let progress = progress_printer(|done, all| format!("{}: read {done} of {all} objects", backup.name()));
         Restored::read(target, backups, backup, moment, self.scratch(near), &progress)
     }
 
@@ -273,7 +274,7 @@ fn verify(source: &Source) -> Result<()> {
         _ => u64::MAX,
     };
     ensure!(
-        with_other_keys(&target, &clusters, &cluster)?.iter().all(|other| other.newest.index <= verified_index),
+        folders_with_other_keys(&target, &clusters, &cluster)?.iter().all(|other| other.newest.index <= verified_index),
         "the newest backups have another key: give that --key-file, or --cluster={cluster} for only these"
     );
     Ok(())
@@ -313,14 +314,14 @@ fn verify_each(source: &Source, target: &Target, backups: &[Backup]) -> Result<(
 
 /// A folder of backups that are encrypted with a different key than the given one.
 struct OtherKey {
-    /// The last state that its objects name.
+    /// The newest state in its backups.
     newest: Point,
     /// An indented line about it, which begins with a line break.
     line: String,
 }
 
 /// Describes each of the `clusters` that has backups, apart from the `chosen` one.
-fn with_other_keys(target: &Target, clusters: &[Cluster], chosen: &Cluster) -> Result<Vec<OtherKey>> {
+fn folders_with_other_keys(target: &Target, clusters: &[Cluster], chosen: &Cluster) -> Result<Vec<OtherKey>> {
     let mut found = Vec::new();
     for other in clusters.iter().filter(|other| *other != chosen) {
         let backups = coverage::list(target, other, |_| true)?;
@@ -345,12 +346,12 @@ impl Changes {
 
         let (target, clusters) = self.source.open()?;
         let cluster = restore::only(&target, &clusters)?;
-        for other in with_other_keys(&target, &clusters, &cluster)? {
+        for other in folders_with_other_keys(&target, &clusters, &cluster)? {
             eprintln!("these backups are not read:{}", other.line);
         }
 
         let backups = self.source.reexamined_backups(&target, &cluster)?;
-        let progress = progress(|done, all| format!("read {done} of {all} objects"));
+        let progress = progress_printer(|done, all| format!("read {done} of {all} objects"));
         history::write(&target, &backups, recorder, self.source.scratch(&std::env::temp_dir()), &progress)
     }
 }
@@ -373,14 +374,14 @@ impl Restore {
             ensure!(self.source.backup.is_none(), "several backups have this number: give --backup a whole name");
         }
 
-        let other_keys = with_other_keys(&target, &clusters, &cluster)?;
+        let other_keys = folders_with_other_keys(&target, &clusters, &cluster)?;
         let backup = restore::choose(&backups, moment).map_err(|why| {
             let lines: String = other_keys.iter().map(|other| other.line.as_str()).collect();
             anyhow!("{why:#}{lines}")
         })?;
 
-        let newer = other_keys.iter().filter(|other| other.newest.index > backup.end.index);
-        let newer: String = newer.map(|other| other.line.as_str()).collect();
+        let newer_folders = other_keys.iter().filter(|other| other.newest.index > backup.end.index);
+        let newer: String = newer_folders.map(|other| other.line.as_str()).collect();
         ensure!(
             newer.is_empty() || !self.wants_newest(),
             "newer backups have another key: give that --key-file, or --cluster={cluster} for the older state{newer}"
@@ -391,9 +392,9 @@ impl Restore {
         let revision = state.meta.revision;
         let mut text = format!("restored {} keys at revision {revision} from {}", state.keys, self.source.source);
         text += &format!("\nbackup {}, which ends at {}", backup.folder, time(backup.end.time_ms));
-        match self.undone(&target, &cluster, backup, &state, &file) {
+        match self.describe_undone(&target, &cluster, backup, &state, &file) {
             Ok(lines) => text += &lines,
-            Err(why) => text += &format!("\nwarning: {UNLISTED}: {why:#}"),
+            Err(why) => text += &format!("\nwarning: {UNLISTED_CHANGES_WARNING}: {why:#}"),
         }
         if !newer.is_empty() {
             text +=
@@ -454,7 +455,7 @@ impl Restore {
     }
 
     /// Says which changes besides those of keys a restore of `state` undoes. Each line begins with a line break.
-    fn undone(
+    fn describe_undone(
         &self,
         target: &Target,
         cluster: &Cluster,
@@ -487,7 +488,9 @@ impl Restore {
 
         let newest_named = coverage::newest(comparable).unwrap_or(chosen).newest;
         if newest_named.index > last.end.index {
-            text += &format!("\nwarning: {UNLISTED}: objects after revision {last_revision} are missing or damaged");
+            text += &format!(
+                "\nwarning: {UNLISTED_CHANGES_WARNING}: objects after revision {last_revision} are missing or damaged"
+            );
         }
         Ok(text)
     }
@@ -530,6 +533,6 @@ fn make_snapshot(state: Restored, file: &Path) -> Result<String> {
 }
 
 fn save(state: Restored, file: &Path) -> Result<()> {
-    let progress = progress(|done, all| format!("wrote {} of {} MiB", done >> 20, all >> 20));
+    let progress = progress_printer(|done, all| format!("wrote {} of {} MiB", done >> 20, all >> 20));
     state.save(file, &progress)
 }

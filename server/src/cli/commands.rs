@@ -158,7 +158,7 @@ fn help(args: &[OsString]) -> ExitCode {
         && !name.as_encoded_bytes().starts_with(b"-")
     {
         eprint!("mechi help: unknown command {name:?}\n{}", usage());
-        return ExitCode::from(start::USAGE);
+        return ExitCode::from(start::USAGE_EXIT_CODE);
     }
     run(&[args, &["--help".into()]].concat())
 }

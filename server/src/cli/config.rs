@@ -50,7 +50,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     let shown = match action::read(&args, env, &Defaults::new()) {
         Invocation::Help => return print(HELP, ExitCode::SUCCESS),
         Invocation::Version => return print(&help::version(), ExitCode::SUCCESS),
-        Invocation::Member(reading) => Shown::new(&reading),
+        Invocation::Member(reading) => Report::new(&reading),
     };
 
     let code = if shown.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
@@ -123,7 +123,7 @@ fn split_format(args: &[String]) -> Result<(Format, Vec<String>), String> {
 }
 
 /// What is printed.
-struct Shown {
+struct Report {
     settings: Vec<Setting>,
     warnings: Vec<String>,
     errors: Vec<String>,
@@ -139,7 +139,7 @@ struct Setting {
     acts: bool,
 }
 
-impl Shown {
+impl Report {
     fn new(reading: &Reading) -> Self {
         let findings = &reading.findings;
         let mut shown = Self {
@@ -245,14 +245,14 @@ fn effective(flag: &Flag, flags: &Flags, config: &Config) -> String {
 mod tests {
     use super::*;
 
-    fn shown(args: &[&str], env: &[(&str, &str)]) -> Shown {
+    fn shown(args: &[&str], env: &[(&str, &str)]) -> Report {
         let args: Vec<_> = args.iter().map(ToString::to_string).collect();
         let env: Vec<_> = env.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let Invocation::Member(reading) = action::read(&args, &env, &Defaults::new()) else { panic!("no member") };
-        Shown::new(&reading)
+        Report::new(&reading)
     }
 
-    fn row(shown: &Shown, name: &str) -> (String, String) {
+    fn row(shown: &Report, name: &str) -> (String, String) {
         let setting = shown.settings.iter().find(|setting| setting.name == name);
         setting.map(|setting| (setting.value.clone(), setting.source.clone())).unwrap_or_default()
     }
@@ -307,10 +307,8 @@ mod tests {
         let shown = shown(&["--initial-cluster=b=http://localhost:1"], &[]);
         assert_eq!(
             shown.errors,
-            [
-                "couldn't find local name \"default\" in the initial cluster configuration (this matters at a member's \
-                 first start only)"
-            ]
+            ["couldn't find local name \"default\" in the initial cluster configuration (this matters at a member's \
+                 first start only)"]
         );
         assert_eq!(row(&shown, "initial-cluster").0, "b=http://localhost:1");
     }

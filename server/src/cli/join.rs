@@ -67,7 +67,8 @@ const TLS_FILES: [(&str, &str); 6] = [
 /// The names and contents of the files for [`FOLDER`].
 type Files = Vec<(&'static str, String)>;
 
-/// Joins, unless the data directory has done so before; returns how the member starts. `args` are those after `join`.
+/// Joins, unless the data directory holds the result of an earlier join; returns how the member starts. `args` are
+/// those after `join`.
 pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
     if action::asks_for_help(args) {
         return Ok(Action::Print(HELP.into()));
@@ -75,9 +76,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
 
     let line = CommandLine::parse(args, env)?;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let flags = match action::read(&line.member, env, &Defaults::from([("name".into(), host)])) {
+    let flags = match action::read(&line.member_args, env, &Defaults::from([("name".into(), host)])) {
         Invocation::Member(reading) if reading.findings.malformed.is_empty() => reading.flags,
-        _ => return Ok(action::action(&line.member, env)),
+        _ => return Ok(action::action(&line.member_args, env)),
     };
 
     // The data directory is checked before the token is used up.
@@ -99,7 +100,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> Result<Action> {
         joined.with_context(|| format!("{} did not respond within {JOIN_TIMEOUT:?}", line.url))??;
     }
 
-    Ok(action::action_with(&line.member, env, &stored_flags(&folder)?))
+    Ok(action::action_with(&line.member_args, env, &stored_flags(&folder)?))
 }
 
 /// Removes the result of an earlier attempt whose member never started, if the administrator has made a new token.
@@ -119,29 +120,29 @@ struct CommandLine<'a> {
     url: Url,
     token: Option<String>,
     /// The flags of the member.
-    member: Vec<String>,
+    member_args: Vec<String>,
     env: &'a [(String, String)],
 }
 
 impl<'a> CommandLine<'a> {
     fn parse(args: &[String], env: &'a [(String, String)]) -> Result<Self> {
         let mut token = env.iter().find(|(name, _)| name == TOKEN_VARIABLE).map(|(_, token)| token.clone());
-        let mut member = Vec::new();
+        let mut member_args = Vec::new();
         let mut args = args.iter();
         while let Some(arg) = args.next() {
             match arg.strip_prefix("--token=") {
                 Some(value) => token = Some(value.to_owned()),
                 None if arg == "--token" => token = args.next().cloned(),
-                None => member.push(arg.clone()),
+                None => member_args.push(arg.clone()),
             }
         }
 
         ensure!(
-            member.first().is_some_and(|first| !first.starts_with('-') && first.contains("://")),
+            member_args.first().is_some_and(|first| !first.starts_with('-') && first.contains("://")),
             "the first argument must be a member's peer URL, such as https://10.0.0.1:2380 (see mechi join --help)"
         );
-        let url = Url::parse(&member.remove(0)).map_err(anyhow::Error::msg)?;
-        Ok(Self { url, token, member, env })
+        let url = Url::parse(&member_args.remove(0)).map_err(anyhow::Error::msg)?;
+        Ok(Self { url, token, member_args, env })
     }
 
     fn token_hash(&self) -> String {
@@ -205,7 +206,7 @@ impl<'a> CommandLine<'a> {
         })?;
 
         let (status, body) = exchange(stream, admit::PATH, &serde_json::to_string(request)?).await?;
-        self.admission(status, &body)
+        self.parse_admission(status, &body)
     }
 
     /// Sends the request on a connection like those that the member will open to its peers.
@@ -215,11 +216,11 @@ impl<'a> CommandLine<'a> {
         let stream = Transport { tls: tls.peers.as_deref(), source, timeouts }.dial(&self.url, b"http/1.1").await?;
 
         let (status, body) = exchange(stream, admit::PATH, &serde_json::to_string(request)?).await?;
-        self.admission(status, &body)
+        self.parse_admission(status, &body)
     }
 
     /// Reads the cluster's response.
-    fn admission(&self, status: u16, body: &[u8]) -> Result<Admission> {
+    fn parse_admission(&self, status: u16, body: &[u8]) -> Result<Admission> {
         let url = &self.url;
         match status {
             200 => serde_json::from_slice(body).with_context(|| format!("read the response of {url}")),
@@ -230,7 +231,7 @@ impl<'a> CommandLine<'a> {
 
     /// The TLS and the local address of a member that needs no certificate from the cluster.
     fn own_transport(&self, defaults: &Defaults) -> Result<(Sides, Option<IpAddr>)> {
-        match action::action_with(&self.member, self.env, defaults) {
+        match action::action_with(&self.member_args, self.env, defaults) {
             Action::Run(config, _) => Ok((Sides::load(&config)?, config.peer_source)),
             Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
             Action::Print(text) | Action::Usage(text) => bail!("{text}"),

@@ -12,10 +12,10 @@ use std::io::Write;
 use std::process::ExitCode;
 
 /// etcd's exit code for a malformed flag.
-pub(super) const USAGE: u8 = 2;
+pub(super) const USAGE_EXIT_CODE: u8 = 2;
 
 /// The exit code that tells a service manager that a restart would fail again: `EX_CONFIG` of sysexits.h.
-const FINAL: u8 = 78;
+const NO_RESTART_EXIT_CODE: u8 = 78;
 
 /// Does what a member's flags ask for; returns the process's exit code.
 pub(super) fn perform(action: anyhow::Result<Action>) -> ExitCode {
@@ -35,7 +35,7 @@ pub(super) fn perform(action: anyhow::Result<Action>) -> ExitCode {
         }
         Action::Usage(text) => {
             let _ = std::io::stderr().write_all(text.as_bytes());
-            ExitCode::from(USAGE)
+            ExitCode::from(USAGE_EXIT_CODE)
         }
         Action::Refuse(reasons, notices) => match open_log(&Log::default(), &notices) {
             Ok(()) => refused(&reasons),
@@ -87,7 +87,7 @@ fn refused(reasons: &[String]) -> ExitCode {
 /// The exit code for a permanent refusal. It tells a service manager not to restart the member; without a service
 /// manager, it is 1 like any other failure.
 fn final_refusal() -> ExitCode {
-    if run::notify::is_service() { ExitCode::from(FINAL) } else { ExitCode::FAILURE }
+    if run::notify::is_service() { ExitCode::from(NO_RESTART_EXIT_CODE) } else { ExitCode::FAILURE }
 }
 
 fn run_member(config: &Config) -> ExitCode {

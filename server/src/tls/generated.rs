@@ -11,8 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-/// Seconds of a day.
-const DAY: u64 = 86_400;
+const DAY_SECONDS: u64 = 86_400;
 
 /// Generates a certificate and its key, unless a usable pair exists that is not about to expire.
 pub(super) fn ensure(pair: &Pair, wanted: &Generated) -> Result<(), Fault> {
@@ -45,8 +44,8 @@ fn make(wanted: &Generated) -> Result<PemPair, rcgen::Error> {
     let now = now().unsigned_abs();
     let at = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     // Clocks of clients may be behind.
-    params.not_before = at(now.saturating_sub(DAY));
-    params.not_after = at(now + u64::from(wanted.years) * 365 * DAY);
+    params.not_before = at(now.saturating_sub(DAY_SECONDS));
+    params.not_after = at(now + u64::from(wanted.years) * 365 * DAY_SECONDS);
 
     let key = KeyPair::generate()?;
     Ok(PemPair { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
@@ -86,7 +85,7 @@ mod tests {
         assert_eq!(read(), first);
         assert_eq!(std::fs::metadata(&pair.key.path).unwrap().permissions().mode() & 0o777, 0o600);
         let made = Identity::read(&pair).unwrap();
-        assert!((made.leaf().not_after - now()).unsigned_abs().abs_diff(365 * DAY) < 60);
+        assert!((made.leaf().not_after - now()).unsigned_abs().abs_diff(365 * DAY_SECONDS) < 60);
 
         std::fs::write(&pair.key.path, "").unwrap();
         ensure(&pair, &wanted).unwrap();

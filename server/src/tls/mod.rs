@@ -218,7 +218,7 @@ impl Tls {
     pub async fn revoked(&self, chain: &[CertificateDer<'static>]) {
         let _in_use = self.note_use(chain);
 
-        // A certificate that cannot be parsed counts as revoked, unless nothing is revoked.
+        // A certificate that cannot be parsed counts as revoked, unless the revocation list is empty.
         let is_revoked = |setup: &Arc<Setup>| {
             let is_listed = |der: &CertificateDer<'_>| {
                 Certificate::parse(der).ok().is_none_or(|parsed| setup.rules.is_revoked(&parsed))

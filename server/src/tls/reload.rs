@@ -173,8 +173,8 @@ impl Watched {
             // before then.
             let notice_seconds = (CERTIFICATE_WARNING.as_secs() as i64).min(validity.lifetime_seconds() / 5);
             let warned = self.clients.entry(name.clone()).or_default();
-            let is_due = warned.is_none_or(|warned| warned.elapsed() >= CERTIFICATE_WARNING_PAUSE);
-            if validity.end - now < notice_seconds && is_due {
+            let may_warn_again = warned.is_none_or(|warned| warned.elapsed() >= CERTIFICATE_WARNING_PAUSE);
+            if validity.end - now < notice_seconds && may_warn_again {
                 *warned = Some(Instant::now());
                 tracing::warn!(name, expires = format_time(validity.end), "a client's certificate expires soon");
             }

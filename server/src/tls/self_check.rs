@@ -73,10 +73,10 @@ impl<'a> Side<'a> {
             return Vec::new();
         }
 
-        let others = if self.is_between_members() { "other members" } else { "clients" };
+        let other_end = if self.is_between_members() { "other members" } else { "clients" };
         let mut warnings = Vec::new();
         let mut warn = |file: &'a File, consequence: &str, reason: String| {
-            let warning = Warning { file, consequence: format!("{others} {consequence}"), reason };
+            let warning = Warning { file, consequence: format!("{other_end} {consequence}"), reason };
             if !warnings.contains(&warning) {
                 warnings.push(warning);
             }

@@ -51,7 +51,7 @@ pub(super) enum Command {
     /// Issue the certificates of a member
     AddMember {
         /// The member's name, as in --name
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_name)]
         name: String,
         /// Host names and addresses by which clients and other members reach it; those of loopback are added
         #[arg(long, required = true, value_name = "HOST,...", value_delimiter = ',')]
@@ -63,7 +63,7 @@ pub(super) enum Command {
     /// Issue the certificate of a client
     AddClient {
         /// The user as whom the client acts, if the cluster has users
-        #[arg(value_parser = name)]
+        #[arg(value_parser = parse_name)]
         name: String,
         /// Validity of the certificate, in days
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = days())]
@@ -93,7 +93,7 @@ pub(super) enum Form {
 }
 
 /// Parses the name of a member or client. It must be valid both as a folder name and as a certificate's common name.
-fn name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('.') || text.contains(|c: char| c == '/' || c.is_control()) {
         return Err("it must not be empty, begin with a dot, or contain a slash or a control character".to_owned());
     }
@@ -137,6 +137,6 @@ mod tests {
             let error = parse(line).unwrap_err();
             assert!(error.contains(reason), "{line}: {error}");
         }
-        assert!(name(&"n".repeat(65)).is_err());
+        assert!(parse_name(&"n".repeat(65)).is_err());
     }
 }

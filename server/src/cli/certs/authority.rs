@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 pub(super) const FOLDER: &str = "ca";
 
 /// The folder of the new CAs during a rotation.
-const NEXT: &str = "ca/next";
+const NEXT_FOLDER: &str = "ca/next";
 
 /// The empty file whose existence makes the new CAs sign.
-const SIGNS: &str = "ca/next/signs";
+const SIGNS_MARKER: &str = "ca/next/signs";
 
 /// How far a rotation of the CAs has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Phase {
     /// Reads the phase from the files.
     pub(super) fn of(folder: &Path) -> Result<Self> {
         let has = |name: &str| folder.join(name).try_exists().with_context(|| format!("read {}", folder.display()));
-        Ok(match (has(NEXT)?, has(SIGNS)?) {
+        Ok(match (has(NEXT_FOLDER)?, has(SIGNS_MARKER)?) {
             (false, _) => Self::Settled,
             (true, false) => Self::Trusting,
             (true, true) => Self::Issuing,
@@ -49,19 +49,19 @@ pub(super) fn create_both(path: &Path, period: Period) -> Result<()> {
 
 /// Enters [`Phase::Trusting`].
 pub(super) fn begin_rotation(folder: &Path, period: Period) -> Result<()> {
-    create_both(&folder.join(NEXT), period)
+    create_both(&folder.join(NEXT_FOLDER), period)
 }
 
 /// Enters [`Phase::Issuing`].
 pub(super) fn switch_signer(folder: &Path) -> Result<()> {
-    files::replace(&folder.join(SIGNS), "")
+    files::replace(&folder.join(SIGNS_MARKER), "")
 }
 
 /// Overwrites the old CAs with the new ones.
 pub(super) fn replace_old(folder: &Path) -> Result<()> {
     for ca in [Ca::Members, Ca::Clients] {
         for file in [ca.file(), ca.key_file()] {
-            let text = read(&folder.join(NEXT).join(file))?;
+            let text = read(&folder.join(NEXT_FOLDER).join(file))?;
             files::replace(&folder.join(FOLDER).join(file), &text)?;
         }
     }
@@ -70,7 +70,7 @@ pub(super) fn replace_old(folder: &Path) -> Result<()> {
 
 /// Enters [`Phase::Settled`], after [`replace_old`].
 pub(super) fn end_rotation(folder: &Path) -> Result<()> {
-    files::remove_folder(&folder.join(NEXT))
+    files::remove_folder(&folder.join(NEXT_FOLDER))
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -178,7 +178,7 @@ impl Authority {
         let phase = Phase::of(folder)?;
 
         // The CA that signs.
-        let signing_folder = folder.join(if phase == Phase::Issuing { NEXT } else { FOLDER });
+        let signing_folder = folder.join(if phase == Phase::Issuing { NEXT_FOLDER } else { FOLDER });
         let path = signing_folder.join(ca.file());
         let key_path = signing_folder.join(ca.key_file());
         let certificate = Certificate::read(&path)?;
@@ -192,7 +192,7 @@ impl Authority {
         let issuer = issuer.with_context(|| format!("{} is damaged", path.display()))?;
 
         // The CAs that are trusted.
-        let trusted_folders: &[&str] = if phase == Phase::Settled { &[FOLDER] } else { &[NEXT, FOLDER] };
+        let trusted_folders: &[&str] = if phase == Phase::Settled { &[FOLDER] } else { &[NEXT_FOLDER, FOLDER] };
         let trusted_paths: Vec<PathBuf> =
             trusted_folders.iter().map(|name| folder.join(name).join(ca.file())).collect();
         let mut trusted = Vec::new();
@@ -246,7 +246,7 @@ impl Authority {
     /// Issues a certificate for `key` with the same name, hosts and length of validity as `old`, starting now.
     pub(super) fn sign_again(&self, old: &Certificate, role: Role, key: &impl PublicKeyData) -> Result<String> {
         let name = old.common_name.as_deref().unwrap_or_default();
-        self.sign(role, name, &old.hosts, old.period.again(), key)
+        self.sign(role, name, &old.hosts, old.period.renewed(), key)
     }
 
     /// Renews the CA's own certificate with the same length of validity. The key and the name do not change, so issued
@@ -258,7 +258,7 @@ impl Authority {
     pub(super) fn renew(&self) -> Result<()> {
         self.check_origin()?;
 
-        let unsigned = ca_certificate(self.ca.name(), self.certificate.period.again())?;
+        let unsigned = ca_certificate(self.ca.name(), self.certificate.period.renewed())?;
         let renewed = unsigned.self_signed(self.issuer.key())?;
         files::replace(&self.path, &renewed.pem())
     }

@@ -14,7 +14,8 @@ use rcgen::{KeyPair, SubjectPublicKeyInfo};
 use std::path::Path;
 
 /// The remedy for a holder with an unusable certificate.
-pub(super) const RECREATE: &str = "remove the holder's folder, and create it again with `add-member` or `add-client`";
+pub(super) const RECREATE_ADVICE: &str =
+    "remove the holder's folder, and create it again with `add-member` or `add-client`";
 
 /// The steps, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
@@ -107,10 +108,10 @@ fn check_none_locked_out(holders: &[Holder], authorities: &Authorities) -> Resul
 
     for holder in holders {
         for CertificateFile { path, role } in holder.certificates() {
-            let certificate = Certificate::read(&path).context(RECREATE)?;
+            let certificate = Certificate::read(&path).context(RECREATE_ADVICE)?;
             ensure!(
                 authorities.signer_of(role).trusts(&certificate),
-                "no CA in ca/ has signed {}: restore ca/ if it has lost files; if not, {RECREATE}",
+                "no CA in ca/ has signed {}: restore ca/ if it has lost files; if not, {RECREATE_ADVICE}",
                 path.display()
             );
         }

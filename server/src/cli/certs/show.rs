@@ -2,7 +2,7 @@
 
 use super::Done;
 use super::renewal::{Failed, Renewal, Valid};
-use super::rotation::{RECREATE, Step, command};
+use super::rotation::{RECREATE_ADVICE, Step, command};
 use crate::tls::issue::host::Host;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ pub(super) fn text(done: &Done) -> String {
         }
         Done::Rotated { files, .. } if !files.failed.is_empty() => format!(
             "{}\nThe step is incomplete: correct the failed files, and run it again. If a certificate is unusable,\n\
-             {RECREATE}.\n",
+             {RECREATE_ADVICE}.\n",
             file_list(files, "changed"),
         ),
         Done::Rotated { folder, step, files } => format!(
@@ -136,19 +136,19 @@ fn renewal_json(renewal: &Renewal) -> Value {
 /// The flags with which a member uses the files in its folder.
 fn member_flags(folder: &Path) -> Vec<String> {
     let flag = |(name, file): (&str, &str)| format!("--{name}={}", shown(&folder.join(file)));
-    let client_port = [
+    let client_port_files = [
         ("cert-file", "server.crt"),
         ("key-file", "server.key"),
         ("trusted-ca-file", "clients-ca.crt"),
         ("client-cert-file", "gateway.crt"),
         ("client-key-file", "gateway.key"),
     ];
-    let peer_port =
+    let peer_port_files =
         [("peer-cert-file", "peer.crt"), ("peer-key-file", "peer.key"), ("peer-trusted-ca-file", "members-ca.crt")];
 
-    let mut flags: Vec<String> = client_port.map(flag).into();
+    let mut flags: Vec<String> = client_port_files.map(flag).into();
     flags.push("--client-cert-auth".to_owned());
-    flags.extend(peer_port.map(flag));
+    flags.extend(peer_port_files.map(flag));
     flags.push("--peer-client-cert-auth".to_owned());
     flags
 }

@@ -53,20 +53,20 @@ enum Form {
 impl Arguments {
     /// Whether the WAL is to be printed.
     pub(super) fn wal(&self) -> bool {
-        self.wal || self.names_no_part()
+        self.wal || self.has_no_part_flag()
     }
 
     /// Whether the snapshots are to be printed.
     pub(super) fn snapshots(&self) -> bool {
-        self.snapshots || self.names_no_part()
+        self.snapshots || self.has_no_part_flag()
     }
 
     /// Whether the database is to be printed.
     pub(super) fn store(&self) -> bool {
-        self.store || self.names_no_part()
+        self.store || self.has_no_part_flag()
     }
 
-    fn names_no_part(&self) -> bool {
+    fn has_no_part_flag(&self) -> bool {
         !(self.wal || self.snapshots || self.store)
     }
 
@@ -76,7 +76,7 @@ impl Arguments {
     }
 
     /// Whether `printed` items reach `--limit`.
-    pub(super) fn is_enough(&self, printed: u64) -> bool {
+    pub(super) fn is_limit_reached(&self, printed: u64) -> bool {
         self.limit > 0 && printed >= self.limit
     }
 }
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!((all.data_dir, all.from_index, all.limit), ("default.etcd".into(), 0, 0));
         let some = parse("--data-dir=d --wal -w json --from-index 7 --limit=3").unwrap();
         assert!(some.wal() && !some.snapshots() && !some.store() && some.is_json());
-        assert!(!some.is_enough(2) && some.is_enough(3) && some.wal_dir.is_none());
+        assert!(!some.is_limit_reached(2) && some.is_limit_reached(3) && some.wal_dir.is_none());
         assert_eq!((some.data_dir, some.from_index, some.limit), ("d".into(), 7, 3));
         let two = parse("--store --snapshots --wal-dir w").unwrap();
         assert!(!two.wal() && two.snapshots() && two.store());

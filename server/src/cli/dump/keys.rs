@@ -48,7 +48,7 @@ impl Keys {
         out.head("keys", &[("of", source.into()), ("count", json!(self.newest.len()))])?;
 
         for (printed, (key, version)) in self.newest.iter().enumerate() {
-            if arguments.is_enough(printed as u64) {
+            if arguments.is_limit_reached(printed as u64) {
                 out.part("keys", &[("more", json!(self.newest.len() - printed))])?;
                 break;
             }

@@ -75,7 +75,8 @@ fn path(segment: u64) -> String {
     format!("{WAL_FOLDER}/{}", inspect::name(segment))
 }
 
-/// Prints whether a member would start on the WAL. Returns the judged WAL, unless it is damaged itself.
+/// Prints whether a member would start on the WAL. Returns the result of the checks, or `None` if the WAL itself is
+/// damaged.
 fn print_verdict(
     disk: &ReadOnly,
     snapshot: Option<(Index, Term)>,
@@ -166,19 +167,21 @@ enum Region {
     Log,
     /// In the torn tail, where nothing was acknowledged.
     Tail,
-    /// Abandoned: the WAL continues in another segment from an earlier position.
-    GivenUp,
+    /// The WAL continues in another segment from an earlier position.
+    Abandoned,
 }
 
 impl Walk<'_> {
     /// The region that contains a position. If the WAL is too damaged to be judged, every position is [`Region::Log`].
     fn region(&self, at: Position) -> Region {
         let Some(judged) = self.judged else { return Region::Log };
-        let Some((_, limit)) = judged.segments.iter().find(|(id, _)| *id == at.segment) else { return Region::GivenUp };
+        let Some((_, limit)) = judged.segments.iter().find(|(id, _)| *id == at.segment) else {
+            return Region::Abandoned;
+        };
 
         // `limit` is the offset at which the WAL leaves this segment for the next one. The last segment has none.
         match limit {
-            Some(limit) if at.offset >= *limit => Region::GivenUp,
+            Some(limit) if at.offset >= *limit => Region::Abandoned,
             None if at >= judged.vouched => Region::Tail,
             _ => Region::Log,
         }
@@ -218,7 +221,7 @@ impl Walk<'_> {
         if let Some(base) = segment.base {
             fields.push(("takes over at", base.to_string().into()));
         }
-        if matches!(self.region(Position { segment: segment.id, offset: 0 }), Region::GivenUp) {
+        if matches!(self.region(Position { segment: segment.id, offset: 0 }), Region::Abandoned) {
             fields.push(("note", "no part of the log any more".into()));
         }
         self.out.head("segment", &fields)?;
@@ -252,7 +255,7 @@ impl Walk<'_> {
         let note = match self.region(Position { segment: segment.id, offset }) {
             Region::Log => return Ok(self.out.damage(&file, Some(offset), what)?),
             Region::Tail => "torn tail",
-            Region::GivenUp => "given up",
+            Region::Abandoned => "given up",
         };
         self.out.part(note, &[("offset", json!(offset)), ("what", what.into())])?;
         Ok(())
@@ -275,7 +278,7 @@ impl Walk<'_> {
         // A batch without records is a mark.
         let is_mark = records.is_empty();
         let is_shown = if is_mark { last_index >= from_index } else { !wanted.is_empty() };
-        if !is_shown || self.arguments.is_enough(self.printed_entries) {
+        if !is_shown || self.arguments.is_limit_reached(self.printed_entries) {
             return Ok(());
         }
 
@@ -287,14 +290,14 @@ impl Walk<'_> {
             ("durable", batch.durable.to_string().into()),
         ];
         match self.region(batch.at) {
-            Region::GivenUp => fields.push(("note", "given up".into())),
+            Region::Abandoned => fields.push(("note", "given up".into())),
             Region::Tail => fields.push(("note", "not vouched for".into())),
             Region::Log => {}
         }
         self.out.part(if is_mark { "mark" } else { "batch" }, &fields)?;
 
         for record in wanted {
-            if self.arguments.is_enough(self.printed_entries) {
+            if self.arguments.is_limit_reached(self.printed_entries) {
                 break;
             }
             self.print_record(record)?;

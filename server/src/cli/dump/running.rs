@@ -1,5 +1,5 @@
 //! Finds out whether a member is running on a data directory, without taking the directory's lock. Taking it even
-//! briefly would make a member fail that starts at that moment.
+//! briefly could make a starting member fail.
 
 use anyhow::{Context, Result};
 use rustix::fs::{fstat, fstatfs, major, minor};
@@ -28,7 +28,7 @@ pub(super) fn holder(path: &Path) -> Result<Option<String>> {
     }
 
     let table = fs::read_to_string(TABLE).with_context(|| format!("read {TABLE}, to see whether a member runs"))?;
-    Ok(held(&table, device(path), metadata.ino()).map(|pid| match pid {
+    Ok(holder_pid(&table, device(path), metadata.ino()).map(|pid| match pid {
         // The pid is unknown, for example because the holder is outside this container.
         0 | u32::MAX => "its lock is held".to_owned(),
         pid => format!("process {pid} holds its lock"),
@@ -82,7 +82,7 @@ fn device_by_mount(file: &fs::File) -> Option<Device> {
 }
 
 /// The pid that holds an exclusive flock on this inode. If the device is unknown, only the inode is compared.
-fn held(table: &str, device: Option<Device>, inode: u64) -> Option<u32> {
+fn holder_pid(table: &str, device: Option<Device>, inode: u64) -> Option<u32> {
     table.lines().find_map(|line| {
         // A holder's line is `1: FLOCK ADVISORY WRITE 4711 08:01:1234 0 EOF`. A waiter's line has `->` after the first
         // field, and so does not match.
@@ -110,17 +110,17 @@ mod tests {
         let table = "1: POSIX  ADVISORY  WRITE 10 08:01:99 0 EOF\n\
                      2: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF\n\
                      2: -> FLOCK  ADVISORY  WRITE 12 08:01:77 0 EOF\n";
-        assert_eq!(held(table, None, 1234), Some(4711));
-        assert_eq!(held(table, None, 99), None, "another kind of lock");
-        assert_eq!(held(table, None, 77), None, "one that only waits");
-        assert_eq!(held(table, None, 5), None);
+        assert_eq!(holder_pid(table, None, 1234), Some(4711));
+        assert_eq!(holder_pid(table, None, 99), None, "another kind of lock");
+        assert_eq!(holder_pid(table, None, 77), None, "one that only waits");
+        assert_eq!(holder_pid(table, None, 5), None);
     }
 
     #[test]
     fn a_lock_on_the_same_inode_of_another_file_system_is_ignored() {
         let table = "1: FLOCK  ADVISORY  WRITE 10 00:2f:3 0 EOF\n2: FLOCK  ADVISORY  WRITE 11 00:30:3 0 EOF\n";
-        assert_eq!(held(table, Some((0, 48)), 3), Some(11));
-        assert_eq!(held(table, Some((0, 49)), 3), None);
+        assert_eq!(holder_pid(table, Some((0, 48)), 3), Some(11));
+        assert_eq!(holder_pid(table, Some((0, 49)), 3), None);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// The number of names that are tried for the temporary folder.
-const TEMPORARY_NAMES: usize = 1000;
+const TEMPORARY_NAME_ATTEMPTS: usize = 1000;
 
 /// Prints each database in the folder `member`.
 pub(super) fn dump_all(member: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
@@ -60,7 +60,8 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
     // Name a snapshot folder that does not exist ("none"), so that the store cannot hide damage by falling back on the
     // snapshots.
     let copy = TemporaryFolder::create()?;
-    copy_own(path, &copy.path, Folder::Database, out).with_context(|| format!("copy {} to read it", path.display()))?;
+    copy_own_files(path, &copy.path, Folder::Database, out)
+        .with_context(|| format!("copy {} to read it", path.display()))?;
     let store = SledStore::new(RealDisk::new(&copy.path), ".", "none");
     let printed = print_contents(&store, arguments, out);
     // An error does not matter, since the copy is removed anyway.
@@ -192,7 +193,7 @@ struct TemporaryFolder {
 impl TemporaryFolder {
     /// Creates one that only this user can enter.
     fn create() -> Result<Self> {
-        for number in 0..TEMPORARY_NAMES {
+        for number in 0..TEMPORARY_NAME_ATTEMPTS {
             let path = std::env::temp_dir().join(format!("mechi-dump-{}-{number}", std::process::id()));
             match DirBuilder::new().mode(0o700).create(&path) {
                 Ok(()) => return Ok(Self { path }),
@@ -212,13 +213,13 @@ impl Drop for TemporaryFolder {
 }
 
 /// Copies Mechi's own files of a `folder`, and reports the sectors that cannot be read.
-fn copy_own(from: &Path, to: &Path, folder: Folder, out: &mut Out) -> Result<()> {
+fn copy_own_files(from: &Path, to: &Path, folder: Folder, out: &mut Out) -> Result<()> {
     let source = RealDisk::new(from);
     for name in source.list("")?.iter().filter(|name| folder.owns(name)) {
         let path = source.resolve(name);
         if let Some(subfolder) = folder.subfolder(name).filter(|_| path.is_dir()) {
             fs::create_dir(to.join(name))?;
-            copy_own(&path, &to.join(name), subfolder, out)?;
+            copy_own_files(&path, &to.join(name), subfolder, out)?;
             continue;
         }
 

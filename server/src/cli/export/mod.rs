@@ -81,7 +81,7 @@ fn check_data_dir(data_dir: &Path) -> Result<()> {
 /// Writes the snapshot `file`, and closes the scratch database.
 fn save(state: State, database: Database, file: &Path) -> Result<()> {
     let database = Arc::new(database);
-    // The failure callback can do nothing, because the export itself returns any error of the scratch database.
+    // The failure callback is empty, because the export itself returns any error of the scratch database.
     let reads = Reads::new(Arc::new(state.into()), database.clone(), Arc::default(), 0, Arc::new(|_| ()));
 
     let mut reported_at = Instant::now();
@@ -132,8 +132,11 @@ impl Scratch {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let parent = parent.canonicalize().with_context(|| format!("find the folder of {shown}"))?;
         let is_within = |own: &PathBuf| own.canonicalize().is_ok_and(|own| parent.starts_with(own));
-        let is_own = is_within(data_dir) || wal_dir.iter().any(is_within);
-        ensure!(!is_own, "{shown} is within the member's folders, which an export only reads: name another place");
+        let is_in_member_folders = is_within(data_dir) || wal_dir.iter().any(is_within);
+        ensure!(
+            !is_in_member_folders,
+            "{shown} is within the member's folders, which an export only reads: name another place"
+        );
 
         let path = parent.join(format!("mechi-export-{}", folder::unique_name()));
         fs::DirBuilder::new().mode(0o700).create(&path).with_context(|| format!("create {}", path.display()))?;

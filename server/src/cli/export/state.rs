@@ -35,7 +35,7 @@ const WAL: &str = "wal";
 /// The folder of the snapshots, below `member/` and in the scratch folder.
 pub(super) const SNAP: &str = "snap";
 
-const UNREADABLE: &str = "check disk, mount and permissions";
+const UNREADABLE_ADVICE: &str = "check disk, mount and permissions";
 
 /// Computes the state, with its older values in `store`. Adds to `notes` what the operator should know about it.
 pub(super) fn read(
@@ -47,13 +47,13 @@ pub(super) fn read(
     let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
     let Identity { cluster_id, member_id, voters, .. } = read_identity(&arguments.data_dir, notes)?;
 
-    let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE)?;
+    let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE_ADVICE)?;
     let database = DatabaseFiles::fullest(&databases);
     // Early versions wrote no file `vouched`, so its absence need not be damage. A WAL tag, or a database in the
     // current format, shows that the directory is from a version that writes it.
-    let has_had_vouched = wal_tag::is_in(disk, "").context(UNREADABLE)? || !database.generations().is_empty();
+    let has_had_vouched = wal_tag::is_in(disk, "").context(UNREADABLE_ADVICE)? || !database.generations().is_empty();
     let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
-    let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE)?;
+    let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE_ADVICE)?;
 
     let scratch_disk = &RealDisk::new(scratch_dir).with_syncs(false);
     scratch_disk.create_dir(SNAP)?;
@@ -86,7 +86,7 @@ fn read_identity(data_dir: &Path, notes: &mut Vec<String>) -> Result<Identity> {
     }
 }
 
-/// Reads a member with its WAL.
+/// Computes a member's state from its snapshots and its WAL.
 struct Reader<'a> {
     arguments: &'a Arguments,
     disk: &'a ReadOnly,
@@ -139,7 +139,7 @@ impl Reader<'_> {
                 let (state, catalog) = salvage.load(Some(&complete))?;
                 self.replay(state, catalog, self.open_wal(Some(&complete))?)?
             }
-            Err(error @ Fatal::Io { .. }) => return Err(error).context(UNREADABLE),
+            Err(error @ Fatal::Io { .. }) => return Err(error).context(UNREADABLE_ADVICE),
             Err(error) => return Err(error.into()),
         };
 
@@ -234,7 +234,7 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
     }
 
     ensure!(
-        !wal_tag::differ(disk, "", WAL).context(UNREADABLE)?,
+        !wal_tag::differ(disk, "", WAL).context(UNREADABLE_ADVICE)?,
         "the WAL in {wal_dir} is not that of data directory {data_dir}, but of another member or cluster"
     );
 

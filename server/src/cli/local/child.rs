@@ -161,7 +161,7 @@ impl Member {
     }
 
     /// Polls the process. Returns its exit status in the first call after it has ended, and otherwise `None`.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn poll_exit(&mut self) -> Result<Option<ExitStatus>> {
         let Some(process) = &mut self.process else { return Ok(None) };
         let status = process.try_wait().with_context(|| format!("poll {}", self.name))?;
         if status.is_some() {
@@ -170,8 +170,8 @@ impl Member {
         Ok(status)
     }
 
-    /// Whether the process was still running at the last call of [`Member::ended`].
-    pub fn runs(&self) -> bool {
+    /// Whether the process was still running at the last call of [`Member::poll_exit`].
+    pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 

@@ -71,7 +71,7 @@ fn prepare_members(arguments: &Arguments, folder: &Folder) -> Result<Vec<Member>
         data::restore(&folder.path, &members, snapshot)?;
     }
     if arguments.sockets {
-        folder.enter_alone()?;
+        folder.make_private_and_enter()?;
     }
 
     let is_founded = data::is_founded(&folder.path, &members)?;
@@ -134,7 +134,7 @@ impl Folder {
     }
 
     /// Shuts other users out, and makes the folder the working directory of this process and of the members.
-    fn enter_alone(&self) -> Result<()> {
+    fn make_private_and_enter(&self) -> Result<()> {
         let entered = fs::set_permissions(&self.path, PermissionsExt::from_mode(0o700))
             .and_then(|()| std::env::set_current_dir(&self.path));
         entered.with_context(|| format!("close {} to other users", self.path.display()))
@@ -193,8 +193,8 @@ impl Cluster {
     /// Whether a majority serves, and no member is still starting. A new cluster waits for all members. An existing
     /// cluster does not wait for members that have failed.
     fn is_ready(&self) -> bool {
-        let is_settled = |member: &Member| member.has_served || (member.joins && member.failures > 0);
-        self.members.iter().all(is_settled) && self.is_majority(|member| member.has_served)
+        let needs_no_wait = |member: &Member| member.has_served || (member.joins && member.failures > 0);
+        self.members.iter().all(needs_no_wait) && self.is_majority(|member| member.has_served)
     }
 
     fn is_majority(&self, counts: impl Fn(&Member) -> bool) -> bool {
@@ -212,7 +212,7 @@ impl Cluster {
         if member.restart_at.is_some_and(|restart_at| Instant::now() >= restart_at) {
             return member.start();
         }
-        let Some(status) = member.ended()? else { return Ok(()) };
+        let Some(status) = member.poll_exit()? else { return Ok(()) };
 
         let had_served = std::mem::take(&mut member.has_served);
         member.failures = if had_served { 1 } else { member.failures.saturating_add(1) };
@@ -250,7 +250,7 @@ impl Cluster {
     /// The member belongs to a different cluster than the members that are already serving.
     async fn poll_service(&mut self, n: usize) -> Result<()> {
         let member = &self.members[n];
-        if member.has_served || !member.runs() {
+        if member.has_served || !member.is_running() {
             return Ok(());
         }
         let Some(member_list) = member.member_list_if_serving().await else { return Ok(()) };
@@ -278,7 +278,7 @@ impl Cluster {
         let mut followers = Vec::new();
         let mut leaders = Vec::new();
         for (n, member) in self.members.iter().enumerate() {
-            if member.runs() && member.leads().await {
+            if member.is_running() && member.leads().await {
                 leaders.push(n);
             } else {
                 followers.push(n);
@@ -292,7 +292,7 @@ impl Cluster {
             self.wait_for(&group, deadline).await?;
         }
 
-        let still_running: Vec<usize> = (0..self.members.len()).filter(|n| self.members[*n].runs()).collect();
+        let still_running: Vec<usize> = (0..self.members.len()).filter(|n| self.members[*n].is_running()).collect();
         for n in &still_running {
             print_line(format!("{} did not stop in time and is killed", self.members[*n].name));
             self.members[*n].signal(Signal::KILL);
@@ -307,9 +307,9 @@ impl Cluster {
     async fn wait_for(&mut self, chosen: &[usize], deadline: Instant) -> Result<()> {
         while Instant::now() < deadline {
             for n in chosen {
-                self.members[*n].ended()?;
+                self.members[*n].poll_exit()?;
             }
-            if chosen.iter().all(|n| !self.members[*n].runs()) {
+            if chosen.iter().all(|n| !self.members[*n].is_running()) {
                 return Ok(());
             }
             tokio::select! {

@@ -15,7 +15,7 @@ use std::path::Path;
 const FILE: &str = "mechi-local.json";
 
 /// Ports of each member: for clients and for peers.
-const PORTS_EACH: u16 = 2;
+const PORTS_PER_MEMBER: u16 = 2;
 
 /// One member's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +141,7 @@ fn decode_port(value: &Value) -> Result<u16> {
 fn consecutive_ports(base: u16, count: usize) -> Option<Vec<Ports>> {
     let mut members = Vec::new();
     for n in 0..count as u16 {
-        let client = base.checked_add(n * PORTS_EACH)?;
+        let client = base.checked_add(n * PORTS_PER_MEMBER)?;
         members.push(Ports { client, peer: client.checked_add(1)? });
     }
     Some(members)
@@ -152,7 +152,7 @@ fn free_ports(count: usize) -> Result<Vec<Ports>> {
     // Keep each port bound until all are chosen, so that they differ.
     let mut held = Vec::new();
     let mut ports = BTreeSet::new();
-    while ports.len() < count * usize::from(PORTS_EACH) {
+    while ports.len() < count * usize::from(PORTS_PER_MEMBER) {
         let listener = TcpListener::bind("127.0.0.1:0").context("find a free port")?;
         ports.insert(listener.local_addr()?.port());
         held.push(listener);

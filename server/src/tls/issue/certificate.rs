@@ -14,11 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::{Pem, parse_x509_pem};
 
-/// Seconds of a day.
-const DAY: u64 = 24 * 60 * 60;
+const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// A new certificate is backdated by this many seconds, since the clocks of machines differ.
-const CLOCK_DIFFERENCE: u64 = 60 * 60;
+const CLOCK_SKEW_SECONDS: u64 = 60 * 60;
 
 /// When a certificate is valid, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,12 +29,12 @@ pub(crate) struct Period {
 impl Period {
     /// A period of `days` days from now.
     pub(crate) fn days(days: u32) -> Self {
-        Self { from: now() - CLOCK_DIFFERENCE, until: now() + u64::from(days) * DAY }
+        Self { from: now() - CLOCK_SKEW_SECONDS, until: now() + u64::from(days) * DAY_SECONDS }
     }
 
     /// A period of the same length from now.
-    pub(crate) fn again(self) -> Self {
-        let from = now() - CLOCK_DIFFERENCE;
+    pub(crate) fn renewed(self) -> Self {
+        let from = now() - CLOCK_SKEW_SECONDS;
         Self { from, until: from + self.length() }
     }
 
@@ -52,7 +51,7 @@ impl Period {
 
 /// Converts days to seconds.
 pub(crate) fn seconds(days: u32) -> u64 {
-    u64::from(days) * DAY
+    u64::from(days) * DAY_SECONDS
 }
 
 fn now() -> u64 {
