@@ -12,7 +12,7 @@ use super::value::{Kind, parse_any_bool};
 
 /// Variables that are skipped here without a warning. `ETCD_CONFIG_FILE` is read separately, and the others concern
 /// only etcd.
-const KNOWN: [&str; 4] = ["ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CLIENT_DEBUG"];
+const SKIPPED: [&str; 4] = ["ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CLIENT_DEBUG"];
 
 /// The variable of a flag: `ETCD_`, upper case, `_` for `-`.
 pub fn variable(flag: &str) -> String {
@@ -22,7 +22,7 @@ pub fn variable(flag: &str) -> String {
 /// The path of the config file, if a variable names one.
 pub fn config_file(env: &[(String, String)]) -> Option<String> {
     let (_, value) = env.iter().find(|(name, _)| bare_name(name) == "ETCD_CONFIG_FILE")?;
-    let (path, _) = tidy(value);
+    let (path, _) = trim_and_unquote(value);
     if path.is_empty() { None } else { Some(path.to_string()) }
 }
 
@@ -35,7 +35,7 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
 
     for (name, value) in env {
         let name = bare_name(name);
-        if !name.starts_with("ETCD_") || KNOWN.contains(&name) {
+        if !name.starts_with("ETCD_") || SKIPPED.contains(&name) {
             continue;
         }
         if name == "ETCD_VERSION" {
@@ -59,7 +59,7 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
             continue;
         }
 
-        let (value, is_quoted) = tidy(value);
+        let (value, is_quoted) = trim_and_unquote(value);
         // The variable of an alias (an older name of a flag) is ignored if the flag is already set, on the command line
         // or by another variable.
         let is_overridden = matches!(flag.effect, Effect::Alias(_)) && flags.is_set(flag.target().name);
@@ -108,7 +108,7 @@ fn bare_name(name: &str) -> &str {
 }
 
 /// Strips the whitespace and the quotes around a variable's value. Also returns whether there were quotes.
-fn tidy(value: &str) -> (&str, bool) {
+fn trim_and_unquote(value: &str) -> (&str, bool) {
     let value = value.trim_matches(|c: char| c.is_ascii_whitespace());
     for quote in ['"', '\''] {
         if let Some(inner) = value.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
@@ -118,7 +118,7 @@ fn tidy(value: &str) -> (&str, bool) {
     (value, false)
 }
 
-/// Refuses a value that still contains syntax of its env file.
+/// Refuses a value with a trailing comment, which env files do not support, or with an unmatched quote.
 fn refuse_file_syntax(value: &str) -> Result<(), String> {
     if value.contains(" #") {
         return Err("files of variables have no comments behind a value".into());

@@ -23,7 +23,7 @@ impl<'a> FlagReader<'a> {
 
     /// Unwraps a value that was read from the flags called `names`. On an error, it records that and returns the type's
     /// default.
-    pub(super) fn take<T: Default>(&mut self, names: &[&str], result: Result<T, String>) -> T {
+    pub(super) fn unwrap_or_refuse<T: Default>(&mut self, names: &[&str], result: Result<T, String>) -> T {
         match result {
             Ok(value) => value,
             Err(reason) => {
@@ -71,12 +71,12 @@ impl<'a> FlagReader<'a> {
 
     pub(super) fn number<T: Default + TryFrom<u64>>(&mut self, name: &str) -> T {
         let number = parse_uint(self.flags.get(name)).ok().and_then(|number| T::try_from(number).ok());
-        self.take(&[name], number.ok_or_else(|| format!("--{name} is out of range")))
+        self.unwrap_or_refuse(&[name], number.ok_or_else(|| format!("--{name} is out of range")))
     }
 
     /// A duration that must not be negative.
     pub(super) fn duration(&mut self, name: &str) -> Duration {
-        self.take(&[name], value::duration(name, self.flags.get(name)))
+        self.unwrap_or_refuse(&[name], value::duration(name, self.flags.get(name)))
     }
 
     /// Reads a duration. As in etcd, a negative value is accepted, and treated as 0.
@@ -93,6 +93,6 @@ impl<'a> FlagReader<'a> {
             }
             result => result,
         };
-        self.take(&[name], result)
+        self.unwrap_or_refuse(&[name], result)
     }
 }

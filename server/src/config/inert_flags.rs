@@ -14,8 +14,8 @@ use std::time::Duration;
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Refuses the flags that are unsafe to ignore, and names the harmless ones in one warning.
-pub(super) fn report(read: &mut FlagReader<'_>) {
-    let flags = read.flags;
+pub(super) fn report(reader: &mut FlagReader<'_>) {
+    let flags = reader.flags;
     let has_data = flags.data_dir().join("member").exists();
 
     let mut inert = Vec::new();
@@ -24,15 +24,14 @@ pub(super) fn report(read: &mut FlagReader<'_>) {
             // Once the member has data, ignoring these flags is safe: etcd also uses them only at its first start.
             Effect::Refused(_) if has_data => inert.push(format!("--{typed_as}")),
             Effect::Refused(reason) if flag.is_secret() => {
-                read.refuse(&[flag.name], format!("--{typed_as} is refused: {reason}"));
+                reader.refuse(&[flag.name], format!("--{typed_as} is refused: {reason}"));
             }
             Effect::Refused(reason) => {
                 let value = flag.shown(value);
-                read.refuse(&[flag.name], format!("--{typed_as}={value} is refused: {reason}"));
+                reader.refuse(&[flag.name], format!("--{typed_as}={value} is refused: {reason}"));
             }
 
-            // These two flags get no warning, because `mechi certs` suggests them, so that its output also works with
-            // etcd.
+            // These two flags get no warning: `mechi certs` suggests them, for compatibility with etcd.
             Effect::Inert if matches!(flag.name, "client-cert-file" | "client-key-file") => {}
             Effect::Inert | Effect::Ignored | Effect::Gate(_) => inert.push(format!("--{typed_as}")),
             Effect::Acts if flag.name == "feature-gates" && gates::names_inert(value) => {
@@ -40,44 +39,44 @@ pub(super) fn report(read: &mut FlagReader<'_>) {
             }
             Effect::Acts | Effect::Alias(_) => {}
         }
-        warn_of_flag(read, flag.name, value);
+        warn_of_flag(reader, flag.name, value);
     }
 
     if !inert.is_empty() {
-        read.note(Notice::warn("these flags are accepted but do not act here").with("flags", inert.join(",")));
+        reader.note(Notice::warn("these flags are accepted but do not act here").with("flags", inert.join(",")));
     }
 }
 
-/// Adds the additional warnings that are specific to the flag `name`.
-fn warn_of_flag(read: &mut FlagReader<'_>, name: &str, value: &str) {
+/// Adds the warnings that are specific to the flag `name`.
+fn warn_of_flag(reader: &mut FlagReader<'_>, name: &str, value: &str) {
     match name {
         "feature-gates" => {
             for gate in gates::unknown(value) {
-                read.note(Notice::warn("ignored an unrecognized feature gate").with("gate", gate));
+                reader.note(Notice::warn("ignored an unrecognized feature gate").with("gate", gate));
             }
         }
-        "v2-deprecation" => read.note(Notice::warn(
+        "v2-deprecation" => reader.note(Notice::warn(
             "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring \
              user input",
         )),
         "max-snapshots" => {
-            read.note(Notice::warn("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8"));
+            reader.note(Notice::warn("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8"));
         }
         _ => {}
     }
 }
 
 /// Applies etcd's checks and minimums to the values of flags that have no effect here.
-pub(super) fn check_values(read: &mut FlagReader<'_>) {
+pub(super) fn check_values(reader: &mut FlagReader<'_>) {
     let name = "compact-hash-check-time";
-    let text = read.flags.get(name);
+    let text = reader.flags.get(name);
     if value::parse_duration(text).is_none_or(|nanos| nanos <= 0) {
-        read.refuse(&[name], format!("--{name} must be >0 (set to {text})"));
+        reader.refuse(&[name], format!("--{name} must be >0 (set to {text})"));
     }
 
     for name in ["raft-read-timeout", "raft-write-timeout"] {
-        if read.duration_or_zero(name) < RAFT_TIMEOUT_MIN {
-            read.note(Notice::info(format!("{name} increased to minimum value: {RAFT_TIMEOUT_MIN:?}")));
+        if reader.duration_or_zero(name) < RAFT_TIMEOUT_MIN {
+            reader.note(Notice::info(format!("{name} increased to minimum value: {RAFT_TIMEOUT_MIN:?}")));
         }
     }
 }

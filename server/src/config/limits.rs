@@ -6,7 +6,7 @@ use std::time::Duration;
 /// wait in the system's backlog until one ends.
 pub const CONNECTIONS_MAX: usize = 20_000;
 
-/// The part (1/n) of [`CONNECTIONS_MAX`] that one client address may have; further connections from it are closed.
+/// The share (1/n) of [`CONNECTIONS_MAX`] that one client address may have; further connections from it are closed.
 /// Loopback and unix sockets have no such bound, and IPv6 addresses are counted by their /64 network.
 pub const CONNECTIONS_ADDRESS_PART: usize = 2;
 
@@ -14,7 +14,7 @@ pub const CONNECTIONS_ADDRESS_PART: usize = 2;
 /// number, the oldest silent or slow connection is closed.
 pub const GREETINGS_MAX: usize = 1_024;
 
-/// The part (1/n) of all connections that may be in a handshake, if that is less than [`GREETINGS_MAX`].
+/// The share (1/n) of all connections that may be in a handshake, if that is less than [`GREETINGS_MAX`].
 pub const GREETINGS_PART: usize = 4;
 
 /// After this time a connection in a handshake counts as slow. If none is silent or slow at [`GREETINGS_MAX`], the new
@@ -64,8 +64,9 @@ pub const FIELDS_EXPANSION_BYTES: usize = 16 << 10;
 /// against rapid reset (CVE-2023-44487).
 pub const PENDING_RESETS_MAX: usize = 2_000;
 
-/// A connection is closed when the calls that its client has reset before they began outnumber its other calls by this
-/// many. The bound is high because, after a pause of this process, all calls that have timed out arrive already reset.
+/// A *rapid reset* cancels a call before it has begun. A connection is closed when its rapid resets outnumber its other
+/// calls by this many. The bound is high because, after a pause of this process, all calls that have timed out arrive
+/// already reset.
 pub const RAPID_RESETS_MAX: usize = 20_000;
 
 /// Frames after which a client's connection stops reading, until it has started their calls and other tasks have run.
@@ -151,7 +152,7 @@ pub const FILE_VALUES_MAX: usize = 10_000;
 /// Bytes that the anchors and aliases of a config file copy; a file that copies more is refused.
 pub const FILE_COPIED_BYTES_MAX: usize = 64 << 20;
 
-/// Lines before a syntax error in which its cause is looked for.
+/// How many lines before a syntax error are searched for its cause.
 pub const CAUSE_LINES_MAX: usize = 10;
 
 /// How long an unfinished input (a head, frame, body or message) may take to grow by [`UNFINISHED_STEP_BYTES`] or to
@@ -165,10 +166,10 @@ pub const UNFINISHED_STEP_BYTES: usize = 64 << 10;
 /// size. At the bound, the oldest input or the growing one is given up.
 pub const UNFINISHED_MEMORY_SHARE: u64 = 4;
 
-/// The least bytes of the share for unfinished inputs.
+/// The minimum size of the budget for unfinished inputs.
 pub const UNFINISHED_BYTES_MIN: usize = 64 << 20;
 
-/// The most bytes of the share for unfinished inputs.
+/// The maximum size of the budget for unfinished inputs.
 pub const UNFINISHED_BYTES_MAX: usize = 256 << 20;
 
 /// The budget for unfinished inputs always has room for at least this many requests of `--max-request-bytes`.

@@ -27,12 +27,12 @@ pub(super) struct ClientListeners {
 }
 
 impl Security {
-    /// Reads the settings, and has `check` load their files.
-    pub(super) fn read(read: &mut FlagReader<'_>, data_dir: &Path, check: tls::Check) -> Self {
-        let flags = read.flags;
+    /// Reads the settings, and calls `check` to load their files.
+    pub(super) fn read(reader: &mut FlagReader<'_>, data_dir: &Path, check: tls::Check) -> Self {
+        let flags = reader.flags;
         for (auto, certificate) in [("auto-tls", "cert-file"), ("peer-auto-tls", "peer-cert-file")] {
-            if read.boolean(auto) && read.text(certificate).is_some() {
-                read.note(Notice::warn(format!("--{auto} is ignored, since --{certificate} names a certificate")));
+            if reader.boolean(auto) && reader.text(certificate).is_some() {
+                reader.note(Notice::warn(format!("--{auto} is ignored, since --{certificate} names a certificate")));
             }
         }
 
@@ -46,7 +46,7 @@ impl Security {
             Ok(settings) => settings,
             Err((flag, reason)) => {
                 is_refused = true;
-                read.refuse(&[flag], reason);
+                reader.refuse(&[flag], reason);
                 None
             }
         };
@@ -57,53 +57,53 @@ impl Security {
         let has_tls = clients.is_some() || peers.is_some();
         if has_tls && !weak_suites.is_empty() {
             let notice = Notice::warn("these cipher suites are not offered, since they are weak");
-            read.note(notice.with("cipher-suites", weak_suites.join(",")));
+            reader.note(notice.with("cipher-suites", weak_suites.join(",")));
         }
 
         Self { clients, peers, is_refused }
     }
 
     /// Reads `--listen-peer-urls`.
-    pub(super) fn peer_listeners(&self, read: &mut FlagReader<'_>) -> Vec<Url> {
-        let insecure = read.boolean("insecure-peers");
-        let urls = self.listeners(read, "listen-peer-urls", Reach::Members { insecure });
+    pub(super) fn peer_listeners(&self, reader: &mut FlagReader<'_>) -> Vec<Url> {
+        let insecure = reader.boolean("insecure-peers");
+        let urls = self.listeners(reader, "listen-peer-urls", Reach::Members { insecure });
 
         if insecure {
             let notice = Notice::warn(
                 "--insecure-peers allows peer URLs without certificates: every machine that reaches such a URL can act \
                  as a member, and so read and change all data, also while authentication is on",
             );
-            read.note(if urls.is_empty() { notice } else { notice.with("urls", addresses::join(&urls)) });
+            reader.note(if urls.is_empty() { notice } else { notice.with("urls", addresses::join(&urls)) });
         }
         urls
     }
 
     /// Reads the listen URLs for clients and metrics. `may_have_users` means that the cluster is not new, so
     /// authentication may already be enabled.
-    pub(super) fn client_listeners(&self, read: &mut FlagReader<'_>, may_have_users: bool) -> ClientListeners {
-        let insecure = read.boolean("insecure-listen");
+    pub(super) fn client_listeners(&self, reader: &mut FlagReader<'_>, may_have_users: bool) -> ClientListeners {
+        let insecure = reader.boolean("insecure-listen");
         let reach = Reach::Clients { insecure, may_have_users };
-        let urls = self.listeners(read, "listen-client-urls", reach);
-        let http_urls = self.listeners(read, "listen-client-http-urls", reach);
-        let metrics_urls = self.listeners(read, "listen-metrics-urls", Reach::Everyone);
+        let urls = self.listeners(reader, "listen-client-urls", reach);
+        let http_urls = self.listeners(reader, "listen-client-http-urls", reach);
+        let metrics_urls = self.listeners(reader, "listen-metrics-urls", Reach::Everyone);
 
         let remote: Vec<Url> = urls.iter().chain(&http_urls).filter(|url| !url.is_local()).cloned().collect();
         let asks_for_certificates = self.clients.as_ref().is_some_and(|tls| tls.authorities.is_some());
         let is_unprotected = !remote.is_empty() && !asks_for_certificates;
         if insecure {
-            warn_of_open_urls(read, remote, asks_for_certificates);
+            warn_of_open_urls(reader, remote, asks_for_certificates);
         }
 
         ClientListeners { urls, http_urls, metrics_urls, requires_authentication: is_unprotected && !insecure }
     }
 
-    fn listeners(&self, read: &mut FlagReader<'_>, name: &str, reach: Reach) -> Vec<Url> {
+    fn listeners(&self, reader: &mut FlagReader<'_>, name: &str, reach: Reach) -> Vec<Url> {
         let tls = if matches!(reach, Reach::Members { .. }) { &self.peers } else { &self.clients };
-        match addresses::listeners(read.flags, name, reach, tls.as_ref()) {
+        match addresses::listeners(reader.flags, name, reach, tls.as_ref()) {
             // Suppress the error, since it may be a mere consequence of the invalid TLS settings, which have been
             // reported.
             Err(_) if self.is_refused => Vec::new(),
-            result => read.take(&[name], result),
+            result => reader.unwrap_or_refuse(&[name], result),
         }
     }
 }
@@ -120,7 +120,7 @@ fn check_files(settings: Result<Option<Tls>, tls::Fault>, check: tls::Check) -> 
 }
 
 /// Warns of those `remote` client URLs that `--insecure-listen` opens to every machine.
-fn warn_of_open_urls(read: &mut FlagReader<'_>, remote: Vec<Url>, asks_for_certificates: bool) {
+fn warn_of_open_urls(reader: &mut FlagReader<'_>, remote: Vec<Url>, asks_for_certificates: bool) {
     let (with_tls, without_tls): (Vec<Url>, Vec<Url>) = remote.into_iter().partition(Url::is_secure);
 
     if !without_tls.is_empty() {
@@ -128,7 +128,7 @@ fn warn_of_open_urls(read: &mut FlagReader<'_>, remote: Vec<Url>, asks_for_certi
             "--insecure-listen serves clients of other machines without TLS: every machine that reaches these URLs can \
              read and change all data, and passwords cross the network in clear text",
         );
-        read.note(notice.with("urls", addresses::join(&without_tls)));
+        reader.note(notice.with("urls", addresses::join(&without_tls)));
     }
 
     if !with_tls.is_empty() && !asks_for_certificates {
@@ -136,6 +136,6 @@ fn warn_of_open_urls(read: &mut FlagReader<'_>, remote: Vec<Url>, asks_for_certi
             "--insecure-listen serves clients of other machines without certificates: until authentication is on, \
              every machine that reaches these URLs can read and change all data",
         );
-        read.note(notice.with("urls", addresses::join(&with_tls)));
+        reader.note(notice.with("urls", addresses::join(&with_tls)));
     }
 }

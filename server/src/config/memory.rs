@@ -16,7 +16,7 @@ const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
 static IS_LIMIT_DERIVED: AtomicBool = AtomicBool::new(false);
 
 /// The files of one version of cgroups.
-struct Version {
+struct CgroupVersion {
     /// Its mount point, from the root of the file system.
     mount: &'static str,
     /// The files that contain a memory limit. `memory.high` counts as a limit, because the kernel stalls a process that
@@ -27,13 +27,13 @@ struct Version {
 }
 
 /// Sockets are not among the charges, because version 1 counts them against a separate limit.
-const V1: Version = Version {
+const V1: CgroupVersion = CgroupVersion {
     mount: "sys/fs/cgroup/memory",
     limits: &["memory.limit_in_bytes"],
     charges: &["total_rss", "total_shmem"],
 };
 
-const V2: Version = Version {
+const V2: CgroupVersion = CgroupVersion {
     mount: "sys/fs/cgroup",
     limits: &["memory.max", "memory.high"],
     charges: &["anon", "sock", "shmem", "kernel_stack", "pagetables", "percpu", "slab_unreclaimable"],
@@ -47,7 +47,7 @@ pub fn default_limit() -> u64 {
 
 /// The default memory limit for each of `members` processes that share this machine or cgroup.
 pub fn default_limit_of(members: usize) -> u64 {
-    share(total() / members.max(1) as u64)
+    limit_fitting_into(total() / members.max(1) as u64)
 }
 
 /// What the cgroup or the machine allows this process, in bytes.
@@ -56,7 +56,7 @@ pub fn total() -> u64 {
 }
 
 /// The `--memory-limit` with which a process, including its overhead, fits into `total` bytes.
-fn share(total: u64) -> u64 {
+fn limit_fitting_into(total: u64) -> u64 {
     (total.saturating_sub(MEMORY_BESIDE_BYTES) / MEMORY_SHARE).max(MEMORY_LIMIT_MIN)
 }
 
@@ -77,7 +77,7 @@ impl Usage {
 
     /// The default `--memory-limit` for the current `limit_bytes`; `None` if that flag was set explicitly.
     pub fn derived_limit(&self) -> Option<u64> {
-        IS_LIMIT_DERIVED.load(Relaxed).then(|| share(self.limit_bytes))
+        IS_LIMIT_DERIVED.load(Relaxed).then(|| limit_fitting_into(self.limit_bytes))
     }
 }
 
@@ -85,7 +85,7 @@ impl Usage {
 pub struct Gauge {
     machine_bytes: u64,
     /// The process's cgroup and all above it, the innermost first.
-    groups: Vec<(PathBuf, &'static Version)>,
+    groups: Vec<(PathBuf, &'static CgroupVersion)>,
 }
 
 impl Gauge {
@@ -166,9 +166,9 @@ mod tests {
     #[test]
     fn twice_the_default_limit_plus_overhead_fits_into_memory() {
         for total in [512 << 20, 1 << 30, 24 << 30] {
-            assert_eq!(share(total) * 2 + MEMORY_BESIDE_BYTES, total);
+            assert_eq!(limit_fitting_into(total) * 2 + MEMORY_BESIDE_BYTES, total);
         }
-        assert_eq!(share(1 << 20), MEMORY_LIMIT_MIN);
+        assert_eq!(limit_fitting_into(1 << 20), MEMORY_LIMIT_MIN);
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub struct Config {
     pub listen_client_urls: Vec<Url>,
     /// The listen URLs for HTTP clients; if empty, the client URLs serve them.
     pub listen_client_http_urls: Vec<Url>,
-    /// Where metrics and health alone are served.
+    /// The listen URLs that serve only metrics and health checks.
     pub listen_metrics_urls: Vec<Url>,
     /// TLS of all listeners for clients, metrics and health.
     pub client_tls: Option<tls::Tls>,

@@ -6,7 +6,7 @@
 pub fn stray(value: &str) -> Option<String> {
     let ends = [value.chars().next(), value.chars().next_back()];
     let quote = ends.into_iter().flatten().find(|c| is_typographic_quote(*c));
-    let found = value.chars().find(|c| is_hidden(*c)).or(quote)?;
+    let found = value.chars().find(|c| is_invisible(*c)).or(quote)?;
 
     let what = match found {
         '\u{a0}' | '\u{202f}' => "a no-break space",
@@ -26,7 +26,7 @@ fn is_typographic_quote(c: char) -> bool {
     matches!(c, '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}')
 }
 
-fn is_hidden(c: char) -> bool {
+fn is_invisible(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{a0}' | '\u{ad}' | '\u{2000}'..='\u{200b}' | '\u{200e}' | '\u{200f}')
         || matches!(c, '\u{2028}'..='\u{202f}')

@@ -117,7 +117,7 @@ struct SideFlags {
     key: &'static str,
     authorities: &'static str,
     /// The flag that requires a certificate of the other end.
-    requires: &'static str,
+    client_auth: &'static str,
     revoked: &'static str,
     host_names: &'static str,
     auto: &'static str,
@@ -129,7 +129,7 @@ const CLIENTS: SideFlags = SideFlags {
     certificate: "cert-file",
     key: "key-file",
     authorities: "trusted-ca-file",
-    requires: "client-cert-auth",
+    client_auth: "client-cert-auth",
     revoked: "client-crl-file",
     host_names: "client-cert-allowed-hostname",
     auto: "auto-tls",
@@ -140,7 +140,7 @@ const PEERS: SideFlags = SideFlags {
     certificate: "peer-cert-file",
     key: "peer-key-file",
     authorities: "peer-trusted-ca-file",
-    requires: "peer-client-cert-auth",
+    client_auth: "peer-client-cert-auth",
     revoked: "peer-crl-file",
     host_names: "peer-cert-allowed-hostname",
     auto: "peer-auto-tls",
@@ -242,7 +242,7 @@ fn read(flags: &Flags, names: &SideFlags, data_dir: &Path, urls: &[Url]) -> Resu
         revoked: file(flags, names.revoked),
         common_names: Vec::new(),
         host_names: list(flags, names.host_names),
-        names_users: is_on(flags, names.requires),
+        names_users: is_on(flags, names.client_auth),
         checks_address: false,
         protocol: protocol(flags)?,
     }))
@@ -250,7 +250,7 @@ fn read(flags: &Flags, names: &SideFlags, data_dir: &Path, urls: &[Url]) -> Resu
 
 /// For a side that has no certificate, and therefore no TLS, refuses any flag that only works with TLS.
 fn refuse_without_certificate(flags: &Flags, names: &SideFlags) -> Result<(), Fault> {
-    for name in [names.authorities, names.requires, names.revoked, names.host_names] {
+    for name in [names.authorities, names.client_auth, names.revoked, names.host_names] {
         if flags.is_changed(name) {
             return Err((name, format!("--{name} needs --{} and --{}", names.certificate, names.key)));
         }

@@ -160,7 +160,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Splits a URL into its scheme and the rest after the colon. `shown` is the URL as errors may repeat it.
+/// Splits a URL into its scheme and the rest after the colon. `shown` is the URL without its password, for errors.
 fn split_scheme<'a>(text: &'a str, shown: &str) -> Result<(Scheme, &'a str), String> {
     let wrong_scheme = || format!("URL scheme must be http, https, unix, or unixs: {shown}");
     let (name, rest) = text.split_once(':').ok_or_else(wrong_scheme)?;

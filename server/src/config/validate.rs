@@ -40,26 +40,27 @@ pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> 
 }
 
 /// Reads every flag. The result is only valid if no error was recorded.
-fn read_all(read: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
-    let flags = read.flags;
+fn read_all(reader: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
+    let flags = reader.flags;
     let name = flags.get("name").to_string();
     let data_dir = flags.data_dir();
     let joins = flags.get("initial-cluster-state") == "existing";
-    inert_flags::report(read);
+    inert_flags::report(reader);
 
-    let security = Security::read(read, &data_dir, check_tls);
-    let listen_peer_urls = security.peer_listeners(read);
-    let auto_join = auto_join(read);
+    let security = Security::read(reader, &data_dir, check_tls);
+    let listen_peer_urls = security.peer_listeners(reader);
+    let auto_join = auto_join(reader);
     let may_have_users = joins || data_dir.join("member").exists();
-    let client_listeners = security.client_listeners(read, may_have_users);
+    let client_listeners = security.client_listeners(reader, may_have_users);
 
-    let own_peer_urls = advertised_peer_urls(read);
-    let advertise_client_urls = advertised_client_urls(read);
-    refuse_missing_urls(read);
+    let own_peer_urls = advertised_peer_urls(reader);
+    let advertise_client_urls = advertised_client_urls(reader);
+    refuse_missing_urls(reader);
 
-    inert_flags::check_values(read);
-    let (heartbeat_interval, election_timeout) = read.take(&["election-timeout", "heartbeat-interval"], timing(flags));
-    let features = read.take(&["feature-gates"], gates::features(flags));
+    inert_flags::check_values(reader);
+    let (heartbeat_interval, election_timeout) =
+        reader.unwrap_or_refuse(&["election-timeout", "heartbeat-interval"], timing(flags));
+    let features = reader.unwrap_or_refuse(&["feature-gates"], gates::features(flags));
 
     // --initial-cluster may spell this member's URLs differently from --initial-advertise-peer-urls. Prefer the
     // spelling in --initial-cluster, since that is the one that the other members see.
@@ -71,19 +72,19 @@ fn read_all(read: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
         // The member.
         name,
         data_dir,
-        wal_dir: read.text("wal-dir").map(PathBuf::from),
+        wal_dir: reader.text("wal-dir").map(PathBuf::from),
         heartbeat_interval,
         election_timeout,
-        avoids_leadership: read.boolean("avoid-leadership"),
+        avoids_leadership: reader.boolean("avoid-leadership"),
 
         // Its addresses.
-        peer_source: peer_source(read, &features, &advertise_peer_urls),
+        peer_source: peer_source(reader, &features, &advertise_peer_urls),
         listen_peer_urls,
         listen_client_urls: client_listeners.urls,
         listen_client_http_urls: client_listeners.http_urls,
         listen_metrics_urls: client_listeners.metrics_urls,
         requires_authentication: client_listeners.requires_authentication,
-        insecure_peers: read.boolean("insecure-peers"),
+        insecure_peers: reader.boolean("insecure-peers"),
         client_tls: security.clients,
         peer_tls: security.peers,
         advertise_peer_urls,
@@ -92,98 +93,99 @@ fn read_all(read: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
         // Its cluster.
         initial_cluster,
         cluster_token: flags.get("initial-cluster-token").into(),
-        discovery: discovery(read),
+        discovery: discovery(reader),
         joins,
         auto_join,
-        forces_new_cluster: read.boolean("force-new-cluster"),
-        drops_v2: read.boolean("takeover-drop-v2"),
-        trusts_data: read.boolean("takeover-trust-data"),
+        forces_new_cluster: reader.boolean("force-new-cluster"),
+        drops_v2: reader.boolean("takeover-drop-v2"),
+        trusts_data: reader.boolean("takeover-trust-data"),
         assumed_lost: items(flags.get("assume-lost")),
-        strict_changes: read.boolean("strict-reconfig-check"),
-        learners_max: read.number("max-learners"),
+        strict_changes: reader.boolean("strict-reconfig-check"),
+        learners_max: reader.number("max-learners"),
 
         // Requests and connections.
-        quota: quota(read),
-        max_txn_ops: read.number("max-txn-ops"),
-        max_request_bytes: read.number("max-request-bytes"),
-        max_concurrent_streams: max_concurrent_streams(read),
-        keepalive: keepalive(read),
-        socket: socket_options(read),
+        quota: quota(reader),
+        max_txn_ops: reader.number("max-txn-ops"),
+        max_request_bytes: reader.number("max-request-bytes"),
+        max_concurrent_streams: max_concurrent_streams(reader),
+        keepalive: keepalive(reader),
+        socket: socket_options(reader),
 
         // Periodic work.
-        auto_compaction: read.take(&["auto-compaction-retention", "auto-compaction-mode"], auto_compaction(flags)),
-        auto_compaction_revision_interval: read.positive_duration("auto-compaction-revision-interval"),
-        lease_checkpoint_interval: read.positive_duration("lease-checkpoint-interval"),
-        watch_progress_interval: watch_progress_interval(read),
+        auto_compaction: reader
+            .unwrap_or_refuse(&["auto-compaction-retention", "auto-compaction-mode"], auto_compaction(flags)),
+        auto_compaction_revision_interval: reader.positive_duration("auto-compaction-revision-interval"),
+        lease_checkpoint_interval: reader.positive_duration("lease-checkpoint-interval"),
+        watch_progress_interval: watch_progress_interval(reader),
 
         // Access.
-        serves_gateway: read.boolean("enable-grpc-gateway"),
+        serves_gateway: reader.boolean("enable-grpc-gateway"),
         cors: allowed(flags.get("cors")),
         host_whitelist: allowed(flags.get("host-whitelist")),
-        auth_token: auth_token(read),
-        auth_token_ttl: auth_token_ttl(read),
-        bcrypt_cost: bcrypt_cost(read),
+        auth_token: auth_token(reader),
+        auth_token_ttl: auth_token_ttl(reader),
+        bcrypt_cost: bcrypt_cost(reader),
 
         // Telemetry.
-        log: read.take(&["log-level", "log-outputs", "enable-log-rotation"], logs::log(flags)),
+        log: reader.unwrap_or_refuse(&["log-level", "log-outputs", "enable-log-rotation"], logs::log(flags)),
         metrics_extensive: flags.get("metrics") == "extensive",
-        traces: traces(read),
+        traces: traces(reader),
 
         // Storage.
-        memory_limit: read.take(&["memory-limit"], memory_limit(flags)),
-        store_flush_interval: read.duration("store-flush-interval"),
-        snapshot_log_bytes: read.take(&["snapshot-log-bytes"], snapshot_log_bytes(flags)),
-        scrub_period: read.take(&["scrub-period"], scrub_period(flags)),
-        backups: read.take(&backup::FLAGS, backup::backups(flags)),
-        unsafe_no_fsync: read.boolean("unsafe-no-fsync"),
+        memory_limit: reader.unwrap_or_refuse(&["memory-limit"], memory_limit(flags)),
+        store_flush_interval: reader.duration("store-flush-interval"),
+        snapshot_log_bytes: reader.unwrap_or_refuse(&["snapshot-log-bytes"], snapshot_log_bytes(flags)),
+        scrub_period: reader.unwrap_or_refuse(&["scrub-period"], scrub_period(flags)),
+        backups: reader.unwrap_or_refuse(&backup::FLAGS, backup::backups(flags)),
+        unsafe_no_fsync: reader.boolean("unsafe-no-fsync"),
 
         // Settings that affect what is logged.
-        slow_request: slow_request(read),
-        snapshot_catchup_entries: read.number("snapshot-catchup-entries"),
+        slow_request: slow_request(reader),
+        snapshot_catchup_entries: reader.number("snapshot-catchup-entries"),
         features,
     }
 }
 
-fn auto_join(read: &mut FlagReader<'_>) -> bool {
-    let is_on = read.boolean("auto-join");
-    if is_on && read.text("discovery-srv").is_some() {
-        read.refuse(&["auto-join"], "--auto-join needs the members in --initial-cluster, not --discovery-srv".into());
+fn auto_join(reader: &mut FlagReader<'_>) -> bool {
+    let is_on = reader.boolean("auto-join");
+    if is_on && reader.text("discovery-srv").is_some() {
+        reader.refuse(&["auto-join"], "--auto-join needs the members in --initial-cluster, not --discovery-srv".into());
     }
     is_on
 }
 
-fn advertised_peer_urls(read: &mut FlagReader<'_>) -> Vec<Url> {
+fn advertised_peer_urls(reader: &mut FlagReader<'_>) -> Vec<Url> {
     let name = "initial-advertise-peer-urls";
-    let urls = addresses::advertised(read.flags, name, "\"host:port\"");
-    read.take(&[name], urls)
+    let urls = addresses::advertised(reader.flags, name, "\"host:port\"");
+    reader.unwrap_or_refuse(&[name], urls)
 }
 
-fn advertised_client_urls(read: &mut FlagReader<'_>) -> Vec<Url> {
+fn advertised_client_urls(reader: &mut FlagReader<'_>) -> Vec<Url> {
     let name = "advertise-client-urls";
     let form = "in the format \"host:port\", \"unix:/path/to/socket\" or \"unixs:/path/to/socket\"";
-    let urls = addresses::advertised(read.flags, name, form);
-    read.take(&[name], urls)
+    let urls = addresses::advertised(reader.flags, name, form);
+    reader.unwrap_or_refuse(&[name], urls)
 }
 
-fn refuse_missing_urls(read: &mut FlagReader<'_>) {
-    let flags = read.flags;
+fn refuse_missing_urls(reader: &mut FlagReader<'_>) {
+    let flags = reader.flags;
 
     // As in etcd, this rule does not apply to a config file, where the advertised URLs fall back to their default.
     let lacks_advertised = flags.is_set("listen-client-urls") && !flags.is_set("advertise-client-urls");
     if lacks_advertised && flags.file().is_none() {
         let reason = "--advertise-client-urls is required when --listen-client-urls is set explicitly";
-        read.refuse(&["listen-client-urls"], reason.into());
+        reader.refuse(&["listen-client-urls"], reason.into());
     }
 
     for name in ["listen-client-urls", "initial-advertise-peer-urls"] {
         if flags.get(name).is_empty() {
-            read.refuse(&[name], format!("--{name} must name at least one URL"));
+            reader.refuse(&[name], format!("--{name} must name at least one URL"));
         }
     }
 }
 
 /// The local address of connections to other members, if a feature gate asks for one.
-fn peer_source(read: &mut FlagReader<'_>, features: &BTreeMap<&str, bool>, advertised: &[Url]) -> Option<IpAddr> {
+fn peer_source(reader: &mut FlagReader<'_>, features: &BTreeMap<&str, bool>, advertised: &[Url]) -> Option<IpAddr> {
     let gate = gates::LOCAL_ADDRESS;
     if features.get(gate) != Some(&true) {
         return None;
@@ -192,43 +194,43 @@ fn peer_source(read: &mut FlagReader<'_>, features: &BTreeMap<&str, bool>, adver
     let source = addresses::first_remote_ip(advertised);
     if source.is_none() {
         let warning = format!("{gate} needs an IP address other than loopback in --initial-advertise-peer-urls");
-        read.note(Notice::warn(warning));
+        reader.note(Notice::warn(warning));
     }
     source
 }
 
-fn discovery(read: &mut FlagReader<'_>) -> Option<Discovery> {
-    let flags = read.flags;
-    let domain = read.text("discovery-srv")?;
+fn discovery(reader: &mut FlagReader<'_>) -> Option<Discovery> {
+    let flags = reader.flags;
+    let domain = reader.text("discovery-srv")?;
 
-    if flags.is_changed("initial-cluster") && read.text("initial-cluster").is_some() {
+    if flags.is_changed("initial-cluster") && reader.text("initial-cluster").is_some() {
         let reason = "multiple discovery or bootstrap flags are set: choose --initial-cluster or --discovery-srv";
-        read.refuse(&["discovery-srv"], reason.into());
+        reader.refuse(&["discovery-srv"], reason.into());
     }
     Some(Discovery { domain: domain.into(), suffix: flags.get("discovery-srv-name").into() })
 }
 
-fn quota(read: &mut FlagReader<'_>) -> Quota {
+fn quota(reader: &mut FlagReader<'_>) -> Quota {
     let name = "quota-backend-bytes";
-    let bytes = parse_int(read.flags.get(name));
-    match read.take(&[name], bytes) {
+    let bytes = parse_int(reader.flags.get(name));
+    match reader.unwrap_or_refuse(&[name], bytes) {
         0 => Quota::FromDisk,
         bytes if bytes < 0 => Quota::Unlimited,
         bytes => Quota::Bytes(bytes),
     }
 }
 
-fn max_concurrent_streams(read: &mut FlagReader<'_>) -> u32 {
-    match read.number("max-concurrent-streams") {
+fn max_concurrent_streams(reader: &mut FlagReader<'_>) -> u32 {
+    match reader.number("max-concurrent-streams") {
         // As in etcd, 0 means no limit.
         0 => u32::MAX,
         streams => streams,
     }
 }
 
-fn keepalive(read: &mut FlagReader<'_>) -> Keepalive {
-    let interval = read.duration_or_zero("grpc-keepalive-interval");
-    let timeout = read.duration_or_zero("grpc-keepalive-timeout");
+fn keepalive(reader: &mut FlagReader<'_>) -> Keepalive {
+    let interval = reader.duration_or_zero("grpc-keepalive-interval");
+    let timeout = reader.duration_or_zero("grpc-keepalive-timeout");
 
     // etcd sets its pings up only if both are positive.
     if interval.is_zero() || timeout.is_zero() {
@@ -237,66 +239,66 @@ fn keepalive(read: &mut FlagReader<'_>) -> Keepalive {
 
     if interval < KEEPALIVE_INTERVAL_MIN {
         let notice = Notice::warn("adjusting keepalive ping interval to minimum period of 1s");
-        read.note(notice.with("grpc-keepalive-interval", format!("{interval:?}")));
+        reader.note(notice.with("grpc-keepalive-interval", format!("{interval:?}")));
     }
     Keepalive { interval: Some(interval.max(KEEPALIVE_INTERVAL_MIN)), timeout }
 }
 
-fn socket_options(read: &FlagReader<'_>) -> SocketOptions {
+fn socket_options(reader: &FlagReader<'_>) -> SocketOptions {
     SocketOptions {
-        reuse_port: read.boolean("socket-reuse-port"),
-        reuse_address: read.boolean("socket-reuse-address"),
+        reuse_port: reader.boolean("socket-reuse-port"),
+        reuse_address: reader.boolean("socket-reuse-address"),
         leaves_ipv6: false,
     }
 }
 
-fn watch_progress_interval(read: &mut FlagReader<'_>) -> Duration {
-    match read.duration_or_zero("watch-progress-notify-interval") {
+fn watch_progress_interval(reader: &mut FlagReader<'_>) -> Duration {
+    match reader.duration_or_zero("watch-progress-notify-interval") {
         // As in etcd, 0 selects the default.
         Duration::ZERO => Duration::from_secs(600),
         interval if interval < PROGRESS_INTERVAL_MIN => {
             let notice = Notice::warn("adjusting watch progress notify interval to minimum period");
-            read.note(notice.with("min-watch-progress-notify-interval", format!("{PROGRESS_INTERVAL_MIN:?}")));
+            reader.note(notice.with("min-watch-progress-notify-interval", format!("{PROGRESS_INTERVAL_MIN:?}")));
             PROGRESS_INTERVAL_MIN
         }
         interval => interval,
     }
 }
 
-fn auth_token(read: &mut FlagReader<'_>) -> AuthToken {
-    let result = AuthToken::read(read.flags.get("auth-token"));
-    let (token, unknown_options) = read.take(&["auth-token"], result);
+fn auth_token(reader: &mut FlagReader<'_>) -> AuthToken {
+    let result = AuthToken::read(reader.flags.get("auth-token"));
+    let (token, unknown_options) = reader.unwrap_or_refuse(&["auth-token"], result);
 
     if !unknown_options.is_empty() {
         let notice = Notice::warn("--auth-token has unknown options, which are ignored");
-        read.note(notice.with("options", unknown_options.join(",")));
+        reader.note(notice.with("options", unknown_options.join(",")));
     }
     token
 }
 
-fn auth_token_ttl(read: &mut FlagReader<'_>) -> Duration {
-    match read.number("auth-token-ttl") {
+fn auth_token_ttl(reader: &mut FlagReader<'_>) -> Duration {
+    match reader.number("auth-token-ttl") {
         // As in etcd, 0 selects the default.
         0 => Duration::from_secs(300),
         seconds => Duration::from_secs(seconds),
     }
 }
 
-fn bcrypt_cost(read: &mut FlagReader<'_>) -> u32 {
-    let given: u64 = read.number("bcrypt-cost");
+fn bcrypt_cost(reader: &mut FlagReader<'_>) -> u32 {
+    let given: u64 = reader.number("bcrypt-cost");
     match u32::try_from(given) {
         Ok(cost) if BCRYPT_COSTS.contains(&cost) => cost,
         _ => {
             let notice = Notice::warn("use default bcrypt cost instead of the invalid given cost");
-            read.note(notice.with("given-cost", given.to_string()));
+            reader.note(notice.with("given-cost", given.to_string()));
             DEFAULT_BCRYPT_COST
         }
     }
 }
 
-fn traces(read: &mut FlagReader<'_>) -> Option<Traces> {
-    let flags = read.flags;
-    if !read.boolean("enable-distributed-tracing") {
+fn traces(reader: &mut FlagReader<'_>) -> Option<Traces> {
+    let flags = reader.flags;
+    if !reader.boolean("enable-distributed-tracing") {
         return None;
     }
 
@@ -305,19 +307,19 @@ fn traces(read: &mut FlagReader<'_>) -> Option<Traces> {
     let has_port = address.parse::<http::uri::Authority>().is_ok_and(|authority| authority.port().is_some());
     if !has_port || address.contains('@') {
         let shown = pasted_text::without_passwords(address);
-        read.refuse(&[name], format!("--{name} must have the form host:port (set to {shown:?})"));
+        reader.refuse(&[name], format!("--{name} must have the form host:port (set to {shown:?})"));
     }
 
     Some(Traces {
         address: address.into(),
         service: flags.get("distributed-tracing-service-name").into(),
-        instance: read.text("distributed-tracing-instance-id").unwrap_or(flags.get("name")).into(),
-        per_million: read.number("distributed-tracing-sampling-rate"),
+        instance: reader.text("distributed-tracing-instance-id").unwrap_or(flags.get("name")).into(),
+        per_million: reader.number("distributed-tracing-sampling-rate"),
     })
 }
 
-fn slow_request(read: &mut FlagReader<'_>) -> Duration {
-    match read.duration_or_zero("warning-unary-request-duration") {
+fn slow_request(reader: &mut FlagReader<'_>) -> Duration {
+    match reader.duration_or_zero("warning-unary-request-duration") {
         // As in etcd, 0 selects the default.
         Duration::ZERO => Duration::from_millis(300),
         duration => duration,

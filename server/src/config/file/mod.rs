@@ -68,7 +68,7 @@ pub(super) const SECTIONS: &[(&str, Section)] = &[
 ];
 
 /// Flags that are not keys at the file's top level. The TLS files are named inside the two sections for TLS.
-const NO_KEYS: [&str; 5] = ["config-file", "version", "cert-file", "key-file", "trusted-ca-file"];
+const NOT_TOP_LEVEL_KEYS: [&str; 5] = ["config-file", "version", "cert-file", "key-file", "trusted-ca-file"];
 
 /// Reads the file at `path`.
 ///
@@ -92,12 +92,12 @@ pub fn at(path: &str, line: usize, reason: &str) -> String {
 }
 
 fn load(path: &str) -> Result<Vec<u8>, String> {
-    let file = std::fs::File::open(path).map_err(|error| format!("open {path}: {}", as_go(&error)))?;
+    let file = std::fs::File::open(path).map_err(|error| format!("open {path}: {}", in_go_wording(&error)))?;
 
     // Read one byte more than the limit, to detect a file that is too large.
     let mut bytes = Vec::new();
     let read = file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|error| format!("read {path}: {}", as_go(&error)))?;
+    read.map_err(|error| format!("read {path}: {}", in_go_wording(&error)))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("config file {path} has more than {FILE_BYTES_MAX} bytes"));
     }
@@ -105,7 +105,7 @@ fn load(path: &str) -> Result<Vec<u8>, String> {
 }
 
 /// An error of the operating system in Go's words: in lower case, without its number.
-fn as_go(error: &std::io::Error) -> String {
+fn in_go_wording(error: &std::io::Error) -> String {
     let mut text = error.to_string();
     if let Some(number_begins) = text.find(" (os error") {
         text.truncate(number_begins);
@@ -137,7 +137,8 @@ fn parse(bytes: &[u8], flags: &mut Flags, notices: &mut Vec<Notice>) -> Vec<Flaw
         copied_bytes: FILE_COPIED_BYTES_MAX,
         other_tags: false,
     };
-    let read = decode(bytes).and_then(|text| yaml::parse(&text, bounds).map_err(|flaw| explained(flaw, &text)));
+    let read =
+        decode(bytes).and_then(|text| yaml::parse(&text, bounds).map_err(|flaw| move_to_likely_cause(flaw, &text)));
     let document = match read {
         Ok(document) => document,
         Err(flaw) => return vec![flaw],
@@ -169,7 +170,7 @@ fn parse(bytes: &[u8], flags: &mut Flags, notices: &mut Vec<Notice>) -> Vec<Flaw
 /// Moves a syntax error to the nearest line that contains a likely cause, such as a tab or a no-break space.
 ///
 /// The parser's own position for such an error can be one line before the cause, or several lines after it.
-fn explained(flaw: Flaw, text: &str) -> Flaw {
+fn move_to_likely_cause(flaw: Flaw, text: &str) -> Flaw {
     let is_json = text.trim_start().starts_with('{');
 
     // From CAUSE_LINES_MAX lines before the error to the line after it, each with its number.
@@ -219,7 +220,9 @@ fn settings<'a>(entries: &'a [Entry], flaws: &mut Vec<Flaw>, notices: &mut Vec<N
         }
 
         match table::FLAGS.iter().find(|flag| flag.name.eq_ignore_ascii_case(written)) {
-            Some(flag) if !NO_KEYS.contains(&flag.name) => settings.push(setting(flag, flag.name.into(), entry)),
+            Some(flag) if !NOT_TOP_LEVEL_KEYS.contains(&flag.name) => {
+                settings.push(setting(flag, flag.name.into(), entry))
+            }
             _ => unknown.push(unknown_key(written, entry.line)),
         }
     }
