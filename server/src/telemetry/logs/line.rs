@@ -51,17 +51,17 @@ fn text(level: &'static str, now: SystemTime, caller: String, fields: Fields, co
         text.extend([&ts, "\t", level, "\t", &caller, "\t", &fields.message]);
         if !fields.others.is_empty() {
             text.push_str("\t{");
-            pairs(&mut text, &fields.others);
+            push_json_members(&mut text, &fields.others);
             text.push('}');
         }
     } else {
         text.push('{');
         let head =
             [("level", level.into()), ("ts", ts.into()), ("caller", caller.into()), ("msg", fields.message.into())];
-        pairs(&mut text, &head);
+        push_json_members(&mut text, &head);
         if !fields.others.is_empty() {
             text.push(',');
-            pairs(&mut text, &fields.others);
+            push_json_members(&mut text, &fields.others);
         }
         text.push('}');
     }
@@ -70,7 +70,7 @@ fn text(level: &'static str, now: SystemTime, caller: String, fields: Fields, co
 }
 
 /// Appends `fields` as the members of a JSON object, without its braces.
-fn pairs(text: &mut String, fields: &[(&'static str, Value)]) {
+fn push_json_members(text: &mut String, fields: &[(&'static str, Value)]) {
     for (position, (name, value)) in fields.iter().enumerate() {
         let comma = if position == 0 { "" } else { "," };
         write!(text, "{comma}{}:{value}", Value::from(*name)).expect("writing to a string does not fail");

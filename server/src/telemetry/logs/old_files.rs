@@ -13,9 +13,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The format of the timestamp in an old file's name.
-const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
-const COMPRESSED: &str = ".gz";
+const COMPRESSED_SUFFIX: &str = ".gz";
 
 /// Names and keeps the old files of one log file: `NAME-TIME.EXT`, compressed `NAME-TIME.EXT.gz`.
 pub(super) struct OldFiles {
@@ -46,7 +46,7 @@ impl OldFiles {
     pub(super) fn next_name(&self) -> PathBuf {
         let mut now = Timestamp::now();
         loop {
-            let time = now.to_zoned(self.zone.clone()).strftime(TIME).to_string();
+            let time = now.to_zoned(self.zone.clone()).strftime(TIME_FORMAT).to_string();
             let path = self.folder.join(format!("{}{time}{}", self.prefix, self.suffix));
             if !path.exists() {
                 return path;
@@ -66,8 +66,8 @@ impl OldFiles {
 
         let mut result = Ok(());
         for (newer_count, (time, files)) in (0..).zip(self.list()?.into_iter().rev()) {
-            let full_at = time.to_zoned(self.zone.clone()).map(|time| time.timestamp());
-            let is_too_old = oldest_kept.is_some_and(|oldest| full_at.is_ok_and(|full_at| full_at < oldest));
+            let rotated_at = time.to_zoned(self.zone.clone()).map(|time| time.timestamp());
+            let is_too_old = oldest_kept.is_some_and(|oldest| rotated_at.is_ok_and(|rotated_at| rotated_at < oldest));
             let is_kept = newer_count < kept_max && !is_too_old;
 
             for file in files {
@@ -94,7 +94,7 @@ impl OldFiles {
         if !is_kept {
             return fs::remove_file(file).with_context(|| format!("remove {}", file.display()));
         }
-        if self.rotation.compress && !file.to_string_lossy().ends_with(COMPRESSED) {
+        if self.rotation.compress && !file.to_string_lossy().ends_with(COMPRESSED_SUFFIX) {
             return compress(file).with_context(|| format!("compress {}", file.display()));
         }
         Ok(())
@@ -117,9 +117,9 @@ impl OldFiles {
 
     /// The time in an old file's name; `None` for any other file.
     fn time(&self, name: &str) -> Option<DateTime> {
-        let name = name.strip_suffix(COMPRESSED).unwrap_or(name);
+        let name = name.strip_suffix(COMPRESSED_SUFFIX).unwrap_or(name);
         let time = name.strip_prefix(&self.prefix)?.strip_suffix(&self.suffix)?;
-        DateTime::strptime(TIME, time).ok()
+        DateTime::strptime(TIME_FORMAT, time).ok()
     }
 }
 
@@ -127,7 +127,7 @@ impl OldFiles {
 /// later.
 fn compress(path: &Path) -> io::Result<()> {
     let mut compressed = path.as_os_str().to_owned();
-    compressed.push(COMPRESSED);
+    compressed.push(COMPRESSED_SUFFIX);
 
     match write_compressed(path, Path::new(&compressed)) {
         Ok(()) => fs::remove_file(path),
@@ -165,7 +165,7 @@ mod tests {
     fn old(files: &OldFiles, ages: &[i64]) -> Vec<String> {
         let name = |age: &i64| {
             let time = Timestamp::now() - SignedDuration::from_hours(age * 24);
-            let time = time.to_zoned(files.zone.clone()).strftime(TIME).to_string();
+            let time = time.to_zoned(files.zone.clone()).strftime(TIME_FORMAT).to_string();
             let name = format!("{}{time}{}", files.prefix, files.suffix);
             fs::write(files.folder.join(&name), "old").unwrap();
             name

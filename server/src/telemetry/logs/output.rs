@@ -37,10 +37,12 @@ impl Output {
     /// The output cannot be opened. The message names it.
     pub(super) fn open(to: &LogOutput, rotation: Option<LogRotation>, console: bool) -> Result<Self> {
         let target = match (to, rotation) {
-            (LogOutput::Stderr, _) => standard(Stream::stderr().context("open standard error")?),
-            (LogOutput::Stdout, _) => standard(Stream::stdout().context("open standard output")?),
+            (LogOutput::Stderr, _) => stream_or_journal(Stream::stderr().context("open standard error")?),
+            (LogOutput::Stdout, _) => stream_or_journal(Stream::stdout().context("open standard output")?),
             (LogOutput::File(path), Some(rotation)) => Target::Rotated(Rotated::open(path, rotation)?),
-            (LogOutput::File(path), None) => Target::File { path: path.clone(), stream: Stream::new(append(path)?) },
+            (LogOutput::File(path), None) => {
+                Target::File { path: path.clone(), stream: Stream::new(open_for_append(path)?) }
+            }
         };
         Ok(Self { console, target })
     }
@@ -50,7 +52,7 @@ impl Output {
 ///
 /// systemd puts the journal's device and inode into `JOURNAL_STREAM`. They must be compared with the stream's, because
 /// a child process may inherit the variable while its stream is redirected.
-fn standard(stream: Stream) -> Target {
+fn stream_or_journal(stream: Stream) -> Target {
     let own = stream.file().metadata().map(|file| format!("{}:{}", file.dev(), file.ino()));
     match (own, std::env::var("JOURNAL_STREAM")) {
         (Ok(own), Ok(journal)) if own == journal => Target::Journal(stream),
@@ -74,7 +76,7 @@ fn cannot_open(path: &Path) -> String {
 }
 
 /// Opens a log file, or makes it.
-pub(super) fn append(path: &Path) -> Result<File> {
+pub(super) fn open_for_append(path: &Path) -> Result<File> {
     let file = OpenOptions::new().create(true).append(true).open(path);
     file.with_context(|| cannot_open(path))
 }
@@ -95,7 +97,7 @@ impl mechi_logging::Output for Output {
     fn reopen(&mut self) {
         let reopened = match &mut self.target {
             Target::Stream(_) | Target::Journal(_) => return,
-            Target::File { path, stream } => append(path).map(|file| *stream = Stream::new(file)),
+            Target::File { path, stream } => open_for_append(path).map(|file| *stream = Stream::new(file)),
             Target::Rotated(file) => file.reopen(),
         };
 

@@ -4,7 +4,7 @@
 //! and bounds old files by age or by number, not by both.
 
 use super::old_files::OldFiles;
-use super::output::append;
+use super::output::open_for_append;
 use crate::config::LogRotation;
 use anyhow::{Context as _, Result};
 use mechi_logging::Stream;
@@ -36,7 +36,7 @@ impl Rotated {
     ///
     /// The file cannot be opened, or the thread cannot be started.
     pub(super) fn open(path: &Path, rotation: LogRotation) -> Result<Self> {
-        let file = append(path)?;
+        let file = open_for_append(path)?;
         let bytes = file.metadata().with_context(|| format!("stat {}", path.display()))?.len();
         let size_mb = if rotation.max_size == 0 { DEFAULT_SIZE_MB } else { rotation.max_size };
         let full_bytes = size_mb.saturating_mul(1 << 20);
@@ -53,7 +53,7 @@ impl Rotated {
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let bytes = line.len() as u64;
         if self.bytes > 0 && self.bytes.saturating_add(bytes) > self.full_bytes {
-            if let Err(error) = self.replace() {
+            if let Err(error) = self.rotate() {
                 tracing::warn!(error = format!("{error:#}"), "the full log file is not rotated and keeps growing");
             }
             // Reset the count even after a failure, so that the rotation is retried after another `full_bytes`, and not
@@ -68,14 +68,14 @@ impl Rotated {
 
     /// Opens the file again, which another program may have renamed.
     pub(super) fn reopen(&mut self) -> Result<()> {
-        let file = append(&self.path)?;
+        let file = open_for_append(&self.path)?;
         self.bytes = file.metadata()?.len();
         self.stream = Stream::new(file);
         Ok(())
     }
 
     /// Renames the full file and makes a new one with the same permissions.
-    fn replace(&mut self) -> Result<()> {
+    fn rotate(&mut self) -> Result<()> {
         let old = self.old_files.next_name();
         match std::fs::rename(&self.path, &old) {
             // Another program has renamed or deleted it.
@@ -83,7 +83,7 @@ impl Rotated {
             renamed => renamed.with_context(|| format!("rename to {}", old.display()))?,
         }
 
-        let file = append(&self.path)?;
+        let file = open_for_append(&self.path)?;
         file.set_permissions(self.stream.file().metadata()?.permissions())?;
         self.stream = Stream::new(file);
         Ok(())

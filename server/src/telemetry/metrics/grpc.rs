@@ -330,7 +330,7 @@ impl Calls {
         self.0.client_requests.with_label_values(&[if stream { "stream" } else { UNARY }, label])
     }
 
-    /// The counters as one connection uses them.
+    /// Returns a handle that counts the calls of one connection.
     pub fn client(&self) -> Client {
         Client { calls: self.clone(), last_versions: [None, None] }
     }

@@ -94,7 +94,7 @@ impl Process {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
 
         if let Some(times) = stat_times(&read("/proc/self/stat"), &read("/proc/stat")) {
-            raise(&self.cpu_seconds, Some(times.cpu_seconds));
+            raise_to(&self.cpu_seconds, Some(times.cpu_seconds));
             self.start_time.set(times.start);
         }
 
@@ -113,10 +113,10 @@ impl Process {
         set(&self.fd_used, open);
 
         let network = read("/proc/self/net/netstat");
-        raise(&self.network_received, ip_bytes(&network, "InOctets"));
-        raise(&self.network_sent, ip_bytes(&network, "OutOctets"));
+        raise_to(&self.network_received, ip_bytes(&network, "InOctets"));
+        raise_to(&self.network_sent, ip_bytes(&network, "OutOctets"));
 
-        raise(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
+        raise_to(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
         status_bytes(&status, "VmRSS:").zip(status_bytes(&status, "RssFile:"))
     }
 }
@@ -133,7 +133,7 @@ fn set(gauge: &Gauge, value: Option<f64>) {
 }
 
 /// Brings a counter up to a total that is counted elsewhere.
-fn raise(counter: &Counter, total: Option<f64>) {
+fn raise_to(counter: &Counter, total: Option<f64>) {
     if let Some(total) = total {
         counter.inc_by((total - counter.get()).max(0.0));
     }
