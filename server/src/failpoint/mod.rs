@@ -44,13 +44,13 @@ pub(crate) use failpoint;
 
 /// Adds the failpoint routes to a listener's router, if the listener is local.
 #[cfg(feature = "failpoints")]
-pub(crate) fn beside(router: axum::Router, address: &str) -> axum::Router {
+pub(crate) fn with_routes(router: axum::Router, address: &str) -> axum::Router {
     if control::serves_at(address) { router.merge(control::routes()) } else { router }
 }
 
 /// Without the feature, adds no routes.
 #[cfg(not(feature = "failpoints"))]
-pub(crate) fn beside(router: axum::Router, _address: &str) -> axum::Router {
+pub(crate) fn with_routes(router: axum::Router, _address: &str) -> axum::Router {
     router
 }
 

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 thread_local! {
     /// Whether this thread is running the action of a failpoint. It stays set if that action panics.
-    static HIT: Cell<bool> = const { Cell::new(false) };
+    static IS_IN_ACTION: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The names of all failpoints, in the order of `docs/internals/failpoints.md`.
@@ -85,9 +85,9 @@ const BUG: &str = "bug";
 pub fn hit(name: &'static str) -> Option<String> {
     debug_assert!(SITES.contains(&name), "{name} is not among the places");
 
-    let was_hit = HIT.replace(true);
+    let was_in_action = IS_IN_ACTION.replace(true);
     let returned = fail::eval(name, Option::unwrap_or_default);
-    HIT.set(was_hit);
+    IS_IN_ACTION.set(was_in_action);
 
     assert!(returned.as_deref() != Some(BUG), "a bug at {name}");
     returned
@@ -96,7 +96,7 @@ pub fn hit(name: &'static str) -> Option<String> {
 /// Whether this thread is running a failpoint's action. The panic handler uses this to end the process at a simulated
 /// crash, even in a task whose panic the runtime would otherwise survive.
 pub fn is_hit() -> bool {
-    HIT.get()
+    IS_IN_ACTION.get()
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ impl MemberHandle {
     /// Advances the time windows of the traffic statistics, and logs which prefixes fill the quota. Runs until it is
     /// dropped.
     pub(super) async fn observe(self) {
-        let windows = self.0.traffic.keep_time(|| self.0.progress.revision.load(Relaxed));
+        let windows = self.0.traffic.rotate_windows(|| self.0.progress.revision.load(Relaxed));
         tokio::join!(windows, self.report_quota());
     }
 

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Default)]
 pub struct Address {
     /// The name in the client's certificate, or an empty string. It is reported as the user of calls that have no user.
-    certified: Arc<str>,
+    certificate_name: Arc<str>,
     host: String,
     /// The port with its colon; empty for a unix socket.
     port: String,
@@ -39,7 +39,7 @@ pub struct Address {
 
 impl Address {
     /// Names a connection; one without an address came over a unix socket.
-    pub fn new(address: Option<SocketAddr>, certified: Option<Arc<str>>) -> Self {
+    pub fn new(address: Option<SocketAddr>, certificate_name: Option<Arc<str>>) -> Self {
         let mut host = match address {
             Some(address) => SocketAddr::new(address.ip().to_canonical(), address.port()).to_string(),
             None => "unix".to_owned(),
@@ -47,7 +47,7 @@ impl Address {
         let port = host.split_off(host.rfind(':').unwrap_or(host.len()));
 
         Self {
-            certified: certified.unwrap_or_default(),
+            certificate_name: certificate_name.unwrap_or_default(),
             host_hash: hash(0, host.as_bytes()),
             port_hash: hash(0, port.as_bytes()),
             host,
@@ -64,7 +64,7 @@ impl Address {
     fn parts<'a>(&'a self, caller: &'a Caller) -> [&'a [u8]; 4] {
         let user: &str = match caller {
             Caller::User { name, .. } | Caller::Remote { name, .. } => name,
-            Caller::Anonymous | Caller::Member => &self.certified,
+            Caller::Anonymous | Caller::Member => &self.certificate_name,
         };
         [user, if user.is_empty() { "" } else { "@" }, &self.host, &self.port].map(str::as_bytes)
     }
@@ -141,7 +141,7 @@ impl Window {
 }
 
 impl Traffic {
-    /// Accounts a finished request, or a message of a stream.
+    /// Adds the cost of a finished request, or of a stream's message, to the open window.
     #[inline(never)]
     pub fn record(&self, address: &Address, caller: &Caller, folders: &Folders, cost: Cost) {
         // Hash the names before the lock is taken. A client is a connection without its port.
@@ -152,6 +152,7 @@ impl Traffic {
 
         let first = &folders.path[..folders.first_end];
         let second = &folders.path[..];
+        // A key may have fewer than two folders; count only those that it has.
         let depth = usize::from(!first.is_empty()) + usize::from(second.len() > first.len());
         let prefixes = [(hash(0, first), first), (hash(0, second), second)];
         let prefixes = &prefixes[..depth];
@@ -177,7 +178,7 @@ impl Traffic {
 
     /// Starts a new window every `LOAD_WINDOW`, until the future is dropped. `revision` returns the store's current
     /// revision.
-    pub async fn keep_time(&self, revision: impl Fn() -> i64) {
+    pub async fn rotate_windows(&self, revision: impl Fn() -> i64) {
         let mut began = Instant::now();
         let mut revision_before = revision();
         loop {

@@ -59,7 +59,7 @@ pub(super) fn hash(seed: u64, name: &[u8]) -> u64 {
         hash = mix(hash, u64::from_le_bytes(*word));
     }
 
-    // The leading 1 tells apart names that differ only in their number of zero bytes.
+    // The leading 1 distinguishes names that differ only in their number of zero bytes.
     let last_word = rest.iter().fold(1, |word, byte| (word << 8) | u64::from(*byte));
     mix(hash, last_word)
 }

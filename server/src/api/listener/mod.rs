@@ -93,7 +93,7 @@ impl Listeners {
         for listener in std::mem::take(&mut self.metrics) {
             tracing::info!(address = listener.address(), "serving metrics");
 
-            let router = failpoint::beside(metrics_router(shared.clone()), listener.address());
+            let router = failpoint::with_routes(metrics_router(shared.clone()), listener.address());
             self.peer_group.serve(listener, http_only(router), self.limits);
         }
     }
@@ -122,8 +122,9 @@ impl Listeners {
     ///
     /// `grpc` answers every gRPC call, unknown methods included.
     pub fn serve_clients<S: Http2>(&mut self, shared: &Shared, gateway: &Router, grpc: S) {
-        let router_for =
-            |listener: &Listener| failpoint::beside(client_router(shared.clone(), gateway.clone()), listener.address());
+        let router_for = |listener: &Listener| {
+            failpoint::with_routes(client_router(shared.clone(), gateway.clone()), listener.address())
+        };
 
         // If HTTP has listeners of its own, the client URLs serve only gRPC.
         let also_serves_http = self.client_http.is_empty();
