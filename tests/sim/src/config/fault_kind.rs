@@ -19,7 +19,7 @@ pub(crate) enum FaultKind {
     Isolate,
     /// The cluster is split.
     Split,
-    /// Some links are cut in one direction.
+    /// Random links are cut, each in one direction.
     Holes,
     /// Links have high losses and delays.
     BadLinks,

@@ -66,14 +66,14 @@ pub struct Options {
     /// keeper's work can handle.
     pub is_cpu_busy: bool,
     /// The period during which the keeper of member 1 gets no CPU, in election timeouts since the start.
-    pub starved_elections: Range<u64>,
+    pub starvation_period: Range<u64>,
     /// Whether a keeper finds its disk full for an election timeout whenever a peer asks for a snapshot.
-    pub is_full_for_peers: bool,
+    pub fills_disk_on_snapshot_request: bool,
     /// Bytes at which a generation of the database is full.
     pub generation_bytes: u64,
     /// The space for data on each member's disk, in multiples of the keeper policy's `upkeep_bytes`. Empty if the disks
     /// are unlimited.
-    pub disk_rooms: Vec<u64>,
+    pub disk_size_factors: Vec<u64>,
     /// How long a message takes.
     pub latency: DelayRange,
     /// Messages lost, in a thousand, while nothing is wrong.
@@ -105,7 +105,7 @@ pub struct Options {
     /// The longest time to live that a client asks for, in seconds.
     pub ttl_seconds_max: u64,
     /// The mean number of election timeouts between two membership changes; 0 for none.
-    pub operator_pause_elections: u64,
+    pub operator_pause_timeouts: u64,
     /// Whether clients set quota rules, and watchers ask for progress notifications, as under Kubernetes.
     pub has_kubernetes_features: bool,
     /// Whether each start of a member draws its own limits, as in a rolling change of flags.
@@ -137,14 +137,14 @@ impl Options {
         Self {
             seed,
             members,
-            operator_pause_elections: if members == 1 { 0 } else { *operator_rng.pick(&[0, 0, 2, 4, 4, 8]) },
+            operator_pause_timeouts: if members == 1 { 0 } else { *operator_rng.pick(&[0, 0, 2, 4, 4, 8]) },
             has_kubernetes_features: seed % 17 == 5,
             varies_flags,
             avoider: varies_flags.then_some(1 + seed / 6 % members),
             enabled_faults_percent,
             fault_weights: draw_fault_weights(&mut swarm_rng, enabled_faults_percent),
             generation_bytes: *store_rng.pick(&[512, 2 << 10, 16 << 10]),
-            disk_rooms: draw_disk_rooms(seed, members),
+            disk_size_factors: draw_disk_size_factors(seed, members),
             tick_ms,
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
@@ -154,8 +154,8 @@ impl Options {
             flush_bytes: *rng.pick(&FLUSH_BYTES),
             resident_bytes: *store_rng.pick(&RESIDENT_BYTES),
             is_cpu_busy: store_rng.chance(30),
-            starved_elections: draw_starvation(&mut store_rng, members),
-            is_full_for_peers: store_rng.chance(20),
+            starvation_period: draw_starvation(&mut store_rng, members),
+            fills_disk_on_snapshot_request: store_rng.chance(20),
             latency: DelayRange { min: 50 + rng.below(200), max: tick_us / *rng.pick(&[4, 10, 20]) },
             loss_per_mille: *rng.pick(&[0, 0, 5, 20]),
             duplicates_per_mille: *rng.pick(&[0, 5, 30]),
@@ -211,20 +211,20 @@ impl Options {
 
     /// The keeper's thresholds, scaled to this run's data and time.
     pub(crate) fn keeper_policy(&self) -> Policy {
-        let election = Duration::from_micros(self.election_us());
+        let election_timeout = Duration::from_micros(self.election_us());
         let spare = self.segment_bytes + self.clients * self.value_bytes + (16 << 10);
 
         Policy {
             budget: MemoryBudget { limit: self.resident_bytes },
             flush_bytes: self.flush_bytes,
-            flush_age: election * 2,
-            value_ages: [election, election * 4],
+            flush_age: election_timeout * 2,
+            value_ages: [election_timeout, election_timeout * 4],
             slice_keys: (1, 64),
             sweep_lag_max: 8,
             snapshot_log_bytes: self.snapshot_log_bytes,
             snapshot_older_bytes: if self.keeps_older_snapshot { u64::MAX } else { 0 },
-            idle_after: election * 2,
-            retry_pause: election * 2,
+            idle_after: election_timeout * 2,
+            retry_pause: election_timeout * 2,
             segment_bytes: self.segment_bytes,
             disk_fixed_bytes: spare + 6 * (self.segment_bytes + self.snapshot_log_bytes) + 2 * self.generation_bytes,
             disk_spare_bytes: spare,
@@ -233,16 +233,16 @@ impl Options {
             // Allow one transaction per client, with two values and two sectors (1,024 bytes) for its WAL batch.
             upkeep_bytes: 2 * self.segment_bytes + self.clients * (2 * self.value_bytes + 1_024) + (16 << 10),
             ballast_bytes: (self.segment_bytes + 2 * STORE_SPARE_BYTES, self.segment_bytes + (64 << 10)),
-            patience: election * 2,
+            patience: election_timeout * 2,
             ..Policy::default()
         }
     }
 
     /// The size of a member's disk, if it has one.
     pub(crate) fn disk_bytes(&self, member: u64) -> Option<u64> {
-        let room = self.disk_rooms.get(member as usize - 1)?;
+        let factor = self.disk_size_factors.get(member as usize - 1)?;
         let Policy { upkeep_bytes, ballast_bytes: (_, ballast), .. } = self.keeper_policy();
-        Some(3 * self.segment_bytes + ballast + (1 + room) * upkeep_bytes)
+        Some(3 * self.segment_bytes + ballast + (1 + factor) * upkeep_bytes)
     }
 
     /// The time between two readings of a keeper's clock. On a busy CPU, its slices shrink to one key.
@@ -260,7 +260,7 @@ impl Options {
     /// The classes that `--without` can remove from this run: its kinds of faults, and its background faults.
     pub fn enabled_classes(&self) -> Vec<&'static str> {
         let amounts = [
-            self.operator_pause_elections,
+            self.operator_pause_timeouts,
             self.loss_per_mille,
             self.duplicates_per_mille,
             self.reordered_per_mille,
@@ -274,14 +274,14 @@ impl Options {
 }
 
 /// Every fifth run has small disks. In a third of these runs, all disks have the same size.
-fn draw_disk_rooms(seed: u64, members: u64) -> Vec<u64> {
+fn draw_disk_size_factors(seed: u64, members: u64) -> Vec<u64> {
     if seed % 5 != 4 {
         return Vec::new();
     }
 
     let mut rng = Rng::new(seed ^ 0x6469_736b_5f73_697a);
-    let rooms: &[u64] = if rng.chance(33) { &[3] } else { &[3, 4, 8] };
-    (0..members).map(|_| *rng.pick(rooms)).collect()
+    let factors: &[u64] = if rng.chance(33) { &[3] } else { &[3, 4, 8] };
+    (0..members).map(|_| *rng.pick(factors)).collect()
 }
 
 /// Draws the period, in election timeouts, during which a keeper gets no CPU. In most runs it is empty.
@@ -305,11 +305,11 @@ impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |us: u64| us as f64 / 1_000.0;
         let span = |range: &DelayRange| format!("{:.2} to {:.2} ms", ms(range.min), ms(range.max));
-        let election = ms(self.election_us());
+        let election_timeout = ms(self.election_us());
         let store = format!("generations of {} bytes", self.generation_bytes);
-        let operator = match self.operator_pause_elections {
+        let operator = match self.operator_pause_timeouts {
             0 => "nobody".to_owned(),
-            pause => format!("somebody, every {:.0} ms on the average", pause as f64 * election),
+            pause => format!("somebody, every {:.0} ms on the average", pause as f64 * election_timeout),
         };
         let classes: Vec<_> =
             self.enabled_faults().map(|(kind, weight)| format!("{} x{weight}", kind.name())).collect();
@@ -317,11 +317,11 @@ impl fmt::Display for Options {
         writeln!(f, "seed {}", self.seed)?;
         writeln!(
             f,
-            "  members     {}; a tick takes {} ms, an election timeout {election:.0} to {:.0} ms; \
+            "  members     {}; a tick takes {} ms, an election timeout {election_timeout:.0} to {:.0} ms; \
              clocks off by up to {} ppm",
             self.members,
             self.tick_ms,
-            2.0 * election,
+            2.0 * election_timeout,
             self.skew_ppm
         )?;
 
@@ -343,7 +343,7 @@ impl fmt::Display for Options {
         writeln!(
             f,
             "  keeper      busy CPU: {}; starved in election timeouts {:?}",
-            self.is_cpu_busy, self.starved_elections
+            self.is_cpu_busy, self.starvation_period
         )?;
 
         writeln!(

@@ -18,15 +18,15 @@ pub struct Plan {
     pub from_ms: Option<u64>,
     /// Faults and operations begin only before this time, in milliseconds.
     pub until_ms: Option<u64>,
-    /// The numbers of the faults that happen.
+    /// The numbers of the faults that happen; `None` for all.
     pub faults: Option<NumberSet>,
-    /// The numbers of the operations that happen.
+    /// The numbers of the operations that happen; `None` for all.
     pub operations: Option<NumberSet>,
 }
 
 impl Plan {
     /// Whether nothing is left out.
-    pub fn is_whole(&self) -> bool {
+    pub fn omits_nothing(&self) -> bool {
         *self == Self::default()
     }
 
@@ -48,8 +48,9 @@ impl Plan {
 
     /// Switches off the background faults that the plan leaves out.
     pub(crate) fn disable_background_faults(&self, options: &mut Options) {
+        // These are in the order of `BACKGROUND_FAULTS`.
         let amounts = [
-            &mut options.operator_pause_elections,
+            &mut options.operator_pause_timeouts,
             &mut options.loss_per_mille,
             &mut options.duplicates_per_mille,
             &mut options.reordered_per_mille,
@@ -116,7 +117,7 @@ mod tests {
             ..Plan::default()
         };
         assert_eq!(plan.to_string(), " --without Loss,PowerCut --until 700 --faults 3");
-        assert!(Plan::default().is_whole() && Plan::default().to_string().is_empty());
+        assert!(Plan::default().omits_nothing() && Plan::default().to_string().is_empty());
         assert!(Plan::parse_class("Meteor").unwrap_err().contains("PowerCut"));
     }
 }

@@ -14,7 +14,8 @@ struct Promise {
 }
 
 pub(super) fn check(world: &World, replay: &Replay) -> Checked {
-    // The leader measures the TTL, and its clock may be fast. This is a lower bound for the true length of its second.
+    // The leader measures the TTL, and its clock may be fast. A second on that clock lasts at least this long in true
+    // time.
     let fastest_second_us = 1_000_000 - 2 * world.options.skew_ppm_max();
 
     for (op, operation) in world.numbered_operations() {

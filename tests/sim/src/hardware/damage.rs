@@ -86,12 +86,12 @@ pub(crate) fn inflict(
 ) -> Option<Damage> {
     // Damage the WAL in only one place. A second damage could destroy the header which proves that the first sector was
     // durable.
-    let spares_wal = existing.values().any(Damage::is_in_wal);
+    let is_wal_damaged = existing.values().any(Damage::is_in_wal);
     // Choose from the data that would survive a power cut, since a crash may lose the rest anyway.
     let durable = disk.power_cut(|_| Fate::Lost);
 
     for _ in 0..ATTEMPTS_MAX {
-        let aims_at_wal = !spares_wal && rng.chance(60);
+        let aims_at_wal = !is_wal_damaged && rng.chance(60);
         let sector = if aims_at_wal { pick_wal_sector(&durable, rng) } else { pick_snapshot_sector(&durable, rng) };
         let Some(sector) = sector else { continue };
         let Some(original) = sector.read(&durable) else { continue };

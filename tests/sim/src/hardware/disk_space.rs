@@ -12,7 +12,7 @@ pub(crate) struct DiskSpace {
     /// The size of the disk, or `None` if it is unlimited and only another program can fill it.
     size: Option<u64>,
     /// While another program fills the disk, the total bytes that the member can use.
-    left_by_other: Cell<Option<u64>>,
+    capacity_while_shared: Cell<Option<u64>>,
     ballast: Cell<u64>,
     /// Bytes of the database at the last [`DiskSpace::recount`].
     database: Cell<u64>,
@@ -21,24 +21,24 @@ pub(crate) struct DiskSpace {
 impl DiskSpace {
     /// An empty disk of this `size`.
     pub(crate) fn new(size: Option<u64>) -> Self {
-        Self { size, left_by_other: Cell::new(None), ballast: Cell::new(0), database: Cell::new(0) }
+        Self { size, capacity_while_shared: Cell::new(None), ballast: Cell::new(0), database: Cell::new(0) }
     }
 
     /// Whether another program has files on the disk.
     pub(crate) fn is_shared(&self) -> bool {
-        self.left_by_other.get().is_some()
+        self.capacity_while_shared.get().is_some()
     }
 
     /// Lets another program take all but `room` of the free bytes.
     pub(crate) fn fill_with_foreign_files(&self, disk: &SimDisk, store: Option<&MemStore>, room: u64) {
         self.database.set(store.map_or(0, MemStore::bytes));
-        self.left_by_other.set(Some(self.used_bytes(disk) + room));
+        self.capacity_while_shared.set(Some(self.used_bytes(disk) + room));
         self.apply_capacity(disk);
     }
 
     /// Removes the other program's files.
     pub(crate) fn remove_foreign_files(&self, disk: &SimDisk) {
-        self.left_by_other.set(None);
+        self.capacity_while_shared.set(None);
         self.apply_capacity(disk);
     }
 
@@ -82,7 +82,7 @@ impl DiskSpace {
     }
 
     fn capacity(&self) -> Option<u64> {
-        self.size.into_iter().chain(self.left_by_other.get()).min()
+        self.size.into_iter().chain(self.capacity_while_shared.get()).min()
     }
 
     fn used_bytes(&self, disk: &SimDisk) -> u64 {

@@ -20,7 +20,7 @@ const VALUE_BYTES: usize = 1_500;
 const ROUNDS_MAX: u64 = 2_000;
 
 /// Election timeouts within which a request must succeed.
-const DEADLINE_ELECTIONS: u64 = 30;
+const DEADLINE_ELECTION_TIMEOUTS: u64 = 30;
 
 pub(super) fn check_recovery(world: &mut World) -> Checked {
     let mut rng = Rng::new(world.options.seed ^ 0x6f76_6572_666c_6f77);
@@ -95,8 +95,8 @@ fn put(op: u64, value: Vec<u8>) -> ClientRequest {
 
 /// Repeats a request until it succeeds. It is sent to `member`, or to the current leader if `member` is `None`.
 fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl Fn(u64) -> ClientRequest) -> Checked {
-    let election = world.options.election_us();
-    let deadline = world.now + DEADLINE_ELECTIONS * election;
+    let election_timeout = world.options.election_us();
+    let deadline = world.now + DEADLINE_ELECTION_TIMEOUTS * election_timeout;
 
     loop {
         let member = member.or(world.leader()).unwrap_or(1);
@@ -111,7 +111,7 @@ fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl F
         if world.now > deadline {
             return Err(format!("V10: on full disks, {member} answers {request:?} with {outcome:?}"));
         }
-        world.run_for(election)?;
+        world.run_for(election_timeout)?;
     }
 }
 

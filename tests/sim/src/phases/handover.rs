@@ -1,4 +1,5 @@
-//! Decides whether a member that avoids leadership hands it over even after an election that only it could win (V9).
+//! Checks rule V9 in its worst case: a member that is configured to avoid leadership is the only one that can win an
+//! election. It must win, and then hand the leadership over.
 //!
 //! Random faults rarely produce that case, so this phase stages it. The leader replicates a write to the avoiding
 //! member alone, and is then cut off. With three voters, only the avoiding member's log is then recent enough to win
@@ -8,7 +9,7 @@ use crate::hardware::network::Link;
 use crate::tested_core::types::MemberId;
 use crate::violation::Checked;
 use crate::world::World;
-use crate::world::leader_avoidance::HANDOVER_ELECTIONS;
+use crate::world::leader_avoidance::HANDOVER_ELECTION_TIMEOUTS;
 
 /// The fault number for the links that this phase cuts. No random fault has this number.
 const STAGED_FAULT: u64 = u64::MAX;
@@ -44,15 +45,15 @@ fn disconnect(world: &mut World, one: u64, other: u64) {
 
 /// Runs until a member that is not among `unwanted` leads and has committed in its term. Returns that member.
 fn wait_for_leader(world: &mut World, unwanted: &[u64]) -> Checked<u64> {
-    let election = world.options.election_us();
-    let deadline = world.now + HANDOVER_ELECTIONS * election;
+    let election_timeout = world.options.election_us();
+    let deadline = world.now + HANDOVER_ELECTION_TIMEOUTS * election_timeout;
 
     while world.now <= deadline {
         let leader = world.leader().filter(|leader| !unwanted.contains(leader) && world.nodes[leader].role.settled);
         if let Some(leader) = leader {
             return Ok(leader);
         }
-        world.run_for(election / 10)?;
+        world.run_for(election_timeout / 10)?;
     }
-    Err(format!("V9: after {HANDOVER_ELECTIONS} election timeouts, the leader is {:?}", world.leader()))
+    Err(format!("V9: after {HANDOVER_ELECTION_TIMEOUTS} election timeouts, the leader is {:?}", world.leader()))
 }

@@ -17,10 +17,10 @@ use crate::violation::Checked;
 use crate::world::World;
 
 /// The time limit of the rules that wait for a state, in election timeouts.
-const DEADLINE_ELECTIONS: u64 = 50;
+const DEADLINE_ELECTION_TIMEOUTS: u64 = 50;
 
 /// After this many election timeouts, every request has its answer or has timed out.
-const REQUEST_ELECTIONS_MAX: u64 = 5;
+const REQUEST_ELECTION_TIMEOUTS_MAX: u64 = 5;
 
 const MEMBERSHIP_CHANGES: u64 = 3;
 
@@ -33,8 +33,8 @@ type Condition = Result<(), String>;
 /// V1: all members follow one leader, and apply its whole log. Members that the operator has removed are added again,
 /// since they cannot catch up otherwise.
 pub(super) fn check_members_converge(world: &mut World) -> Checked {
-    let election = world.options.election_us();
-    let deadline = world.now + DEADLINE_ELECTIONS * election;
+    let election_timeout = world.options.election_us();
+    let deadline = world.now + DEADLINE_ELECTION_TIMEOUTS * election_timeout;
 
     while let Err(reason) = members_agree(world) {
         if world.now > deadline {
@@ -46,13 +46,13 @@ pub(super) fn check_members_converge(world: &mut World) -> Checked {
         {
             world.issue(PROBE_CLIENT, leader, ClientRequest::Configure(vec![Step::Learn(removed)]));
         }
-        world.run_for(election / 4)?;
+        world.run_for(election_timeout / 4)?;
     }
     Ok(())
 }
 
 pub(super) fn wait_for_pending_requests(world: &mut World) -> Checked {
-    world.run_for(REQUEST_ELECTIONS_MAX * world.options.election_us())
+    world.run_for(REQUEST_ELECTION_TIMEOUTS_MAX * world.options.election_us())
 }
 
 /// V2: every member serves a write. A write that a quota rule refuses has gone through the log, and counts as served.
@@ -157,7 +157,7 @@ pub(super) fn check_keepers_finish(world: &mut World) -> Checked {
 /// Runs until a condition holds, and tests it once in each `interval`. Reports a violation of `rule` if the time limit
 /// passes first.
 fn wait_until(world: &mut World, interval: u64, rule: &str, condition: impl Fn(&World) -> Condition) -> Checked {
-    let deadline = world.now + DEADLINE_ELECTIONS * world.options.election_us();
+    let deadline = world.now + DEADLINE_ELECTION_TIMEOUTS * world.options.election_us();
     while let Err(reason) = condition(world) {
         if world.now > deadline {
             return Err(format!("{rule}: {reason}"));
@@ -169,7 +169,7 @@ fn wait_until(world: &mut World, interval: u64, rule: &str, condition: impl Fn(&
 
 /// All members follow one leader, have space for writes, and have applied the leader's whole log with the same digest.
 fn members_agree(world: &World) -> Condition {
-    let leaders: Vec<u64> = world.member_ids().filter(|id| world.nodes[id].is_settled_leader()).collect();
+    let leaders: Vec<u64> = world.member_ids().filter(|id| world.nodes[id].is_established_leader()).collect();
     let [leader] = leaders[..] else { return Err(format!("the leaders are {leaders:?}")) };
     let last_index = world.nodes[&leader].process.as_ref().map_or(0, Process::last_index);
 

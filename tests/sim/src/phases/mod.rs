@@ -21,7 +21,7 @@ const OPERATIONS_MIN: u64 = 1_000;
 const OK_PERCENT_MIN: u64 = 60;
 
 /// The load may last this many election timeouts for each fault that the options ask for.
-const ELECTIONS_PER_FAULT_MAX: u64 = 8;
+const ELECTION_TIMEOUTS_PER_FAULT_MAX: u64 = 8;
 
 /// Runs a simulation to its end, or to its first violation.
 pub(crate) fn run(world: &mut World) -> Checked {
@@ -36,7 +36,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
 
     // Measure the success rate now, since the next phase provokes refusals on purpose.
     let before_full_disks = Stats::collect(world);
-    if !world.options.disk_rooms.is_empty() {
+    if !world.options.disk_size_factors.is_empty() {
         full_disks::check_recovery(world)?;
     }
 
@@ -50,11 +50,11 @@ pub(crate) fn run(world: &mut World) -> Checked {
 
 /// Runs clients and faults until the run has had enough operations and faults. V4: this must finish by a deadline.
 fn run_load(world: &mut World) -> Checked {
-    let election = world.options.election_us();
-    let deadline = world.options.faults * election * ELECTIONS_PER_FAULT_MAX;
+    let election_timeout = world.options.election_us();
+    let deadline = world.options.faults * election_timeout * ELECTION_TIMEOUTS_PER_FAULT_MAX;
 
     while needs_more_load(world) && !world.plan.is_over(world.now) {
-        world.run_for(election)?;
+        world.run_for(election_timeout)?;
         if world.now > deadline {
             return Err(format!("V4: the work is not done after {} ms", deadline / 1_000));
         }
@@ -66,12 +66,14 @@ fn run_load(world: &mut World) -> Checked {
 
 fn needs_more_load(world: &World) -> bool {
     let lacks_operations = (world.operations.len() as u64) < world.options.operations;
-    lacks_operations || !world.faults.is_over() || (world.plan.is_whole() && downtime_cost_too_much(world))
+    lacks_operations
+        || !world.faults.is_over()
+        || (world.plan.omits_nothing() && is_success_rate_low_from_downtime(world))
 }
 
 /// Whether the success rate is too low, but would suffice without the requests that were refused by stopped members or
 /// for lack of space. More load can then still raise the rate.
-fn downtime_cost_too_much(world: &World) -> bool {
+fn is_success_rate_low_from_downtime(world: &World) -> bool {
     let Stats { ok, operations, .. } = Stats::collect(world);
     let outcomes = world.operations.iter().filter_map(|operation| operation.outcome.as_ref());
     let unserved = outcomes.filter(|outcome| matches!(outcome, Outcome::Refused(Error::Stopped | Error::NoSpace)));
@@ -101,7 +103,7 @@ fn check_enough_happened(world: &World, before_full_disks: &Stats) -> Checked {
         && stats.faults >= EFFECTIVE_FAULTS_MIN
         && stats.watch_events > 0;
 
-    if world.plan.is_whole() && !is_enough {
+    if world.plan.omits_nothing() && !is_enough {
         return Err(format!("{TOO_QUIET}: {stats}"));
     }
     Ok(())

@@ -18,7 +18,8 @@ impl Process {
         !self.apply_queue.is_empty()
     }
 
-    /// Applies at most `count` entries, and passes the results to the watch hub, the core and the clients.
+    /// Applies at most `count` entries, and passes the results to the watch hub, the core and the clients. `now` is the
+    /// time on the process's clock, and `true_now` is the simulation's time.
     pub(crate) fn apply(
         &mut self,
         now: MonoMillis,

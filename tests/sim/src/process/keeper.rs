@@ -49,8 +49,8 @@ impl Process {
 
         // If the keeper has had no CPU for a long time, the index has grown through no fault of the sweep. Reset the
         // baseline.
-        let starvation = Duration::from_micros(4 * self.options.election_us());
-        if Duration::from_millis(now.0) > self.keeper_history.time + starvation {
+        let starvation_threshold = Duration::from_micros(4 * self.options.election_us());
+        if Duration::from_millis(now.0) > self.keeper_history.time + starvation_threshold {
             self.keeper_history.baseline_revisions = 0;
         }
 
@@ -98,7 +98,7 @@ impl Process {
     pub(super) fn request_snapshot(&mut self, now: MonoMillis) -> Checked {
         // Some runs make the disk appear full when a peer needs a snapshot. Peers repeat their requests, so do this
         // only for the first request.
-        if self.options.is_full_for_peers && !self.is_peer_waiting_for_snapshot() {
+        if self.options.fills_disk_on_snapshot_request && !self.is_peer_waiting_for_snapshot() {
             self.keeper_history.full_until_ms = now.0 + self.options.election_us() / 1_000;
         }
         self.keeper_history.needed_by_peer = self.state.applied_index;

@@ -48,6 +48,7 @@ pub(super) struct KeeperHost<'a> {
 
 impl Host for KeeperHost<'_> {
     fn now(&self) -> Duration {
+        // Each reading advances the clock, as if the keeper had worked in between.
         self.time.replace(self.time.get() + self.clock_step)
     }
 
@@ -85,6 +86,7 @@ impl Host for KeeperHost<'_> {
     }
 
     fn wal_bytes_since(&self, index: Index) -> u64 {
+        // Count nothing until the WAL has recorded the snapshot at `index`.
         if self.recorded_snapshot < index { 0 } else { self.wal.bytes_since(index) }
     }
 

@@ -129,6 +129,7 @@ impl Process {
         if matches!(result, Err(Error::Full(_))) && !self.space.is_shared() {
             return Err(format!("D7: {} has filled its own disk, and its WAL waits", self.id));
         }
+        // Release the ballast piece by piece, until the batch fits.
         while matches!(result, Err(Error::Full(_))) && self.space.ballast_bytes() > 0 {
             self.space.resize_ballast(&self.disk, self.space.ballast_bytes().saturating_sub(STORE_SPARE_BYTES));
             result = self.wal.append(&batch.records);

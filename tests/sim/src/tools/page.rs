@@ -15,7 +15,7 @@ const PLACEHOLDER: &str = "\"the run\"";
 const MESSAGES_MAX: usize = 9_000;
 
 /// Messages within this many election timeouts before the failure are all drawn.
-const CLOSE_UP_ELECTIONS: u64 = 4;
+const CLOSE_UP_ELECTION_TIMEOUTS: u64 = 4;
 
 /// The page shows this many characters of a request or an outcome.
 const TEXT_CHARS_MAX: usize = 240;
@@ -34,7 +34,7 @@ fn script_data(report: &Report, trace: &Trace, plan: &Plan, command: &str) -> Va
     let end = report.stats.time_us;
     let failed_at = report.failure.as_ref().map_or(end, |failure| failure.at_us);
     let finding = report.failure.as_ref().map_or("", |failure| failure.message.as_str());
-    let close_up_from = failed_at.saturating_sub(CLOSE_UP_ELECTIONS * report.options.election_us());
+    let close_up_from = failed_at.saturating_sub(CLOSE_UP_ELECTION_TIMEOUTS * report.options.election_us());
 
     let messages = sample_messages(&trace.messages, close_up_from, failed_at);
     let mentioned = mentioned_operations(finding);
@@ -43,7 +43,7 @@ fn script_data(report: &Report, trace: &Trace, plan: &Plan, command: &str) -> Va
     json!({
         "seed": report.options.seed,
         "command": command,
-        "whole": plan.is_whole(),
+        "whole": plan.omits_nothing(),
         "options": report.options.to_string(),
         "stats": report.stats.to_string(),
         "finding": finding,

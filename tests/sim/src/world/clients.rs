@@ -11,7 +11,7 @@ use mechi_proto::etcdserverpb::PutRequest;
 use mechi_proto::mechipb::command::Request;
 
 /// A client gives up after this many election timeouts.
-const TIMEOUT_ELECTIONS: u64 = 4;
+const GIVE_UP_ELECTION_TIMEOUTS: u64 = 4;
 
 /// The chance that a client chooses among all members, and not only among those that respond.
 const ANY_MEMBER_PERCENT: u64 = 5;
@@ -144,7 +144,7 @@ impl World {
     }
 
     pub(super) fn client_timeout(&self) -> u64 {
-        TIMEOUT_ELECTIONS * self.options.election_us()
+        GIVE_UP_ELECTION_TIMEOUTS * self.options.election_us()
     }
 
     /// The number that the next operation gets.

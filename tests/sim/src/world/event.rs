@@ -92,7 +92,7 @@ impl Event {
     }
 
     /// The member whose process handles the event. The event waits while that process is paused.
-    pub(super) fn handler(&self) -> Option<u64> {
+    pub(super) fn handling_member(&self) -> Option<u64> {
         match *self {
             Self::Deliver { to: member, .. } | Self::Credit { member, .. } => Some(member),
             // A crash ends a paused process, too.

@@ -35,7 +35,7 @@ pub(super) struct Source {
 
 impl Source {
     /// The event that tells the source whether `receiver` has received the snapshot.
-    pub(super) fn taken(self, receiver: u64, ok: bool) -> Event {
+    pub(super) fn result_event(self, receiver: u64, ok: bool) -> Event {
         Event::Taken { member: self.member, life: self.life, to: receiver, ok }
     }
 }

@@ -13,6 +13,7 @@ const LIVE_MULTIPLE: u64 = 7;
 const STARVED_MEMBER: u64 = 1;
 
 impl World {
+    /// Does one step, and schedules the next. `life` identifies the member's current process among its restarts.
     pub(super) fn step_keeper(&mut self, member: u64, life: u64) -> Checked {
         self.check_disk_bound(member)?;
         if self.is_keeper_starved(member) {
@@ -38,10 +39,10 @@ impl World {
     }
 
     fn is_keeper_starved(&self, member: u64) -> bool {
-        let elections = self.now / self.options.election_us();
-        let is_starvation = self.is_under_load && self.options.starved_elections.contains(&elections);
+        let elapsed_timeouts = self.now / self.options.election_us();
+        let is_in_starvation_period = self.is_under_load && self.options.starvation_period.contains(&elapsed_timeouts);
         // A new process always gets its first keeper step.
-        is_starvation && member == STARVED_MEMBER && self.nodes[&member].has_keeper_stepped
+        is_in_starvation_period && member == STARVED_MEMBER && self.nodes[&member].has_keeper_stepped
     }
 
     /// Draws the time until the next step: the wait for the CPU, and the pause of a keeper without work.

@@ -8,7 +8,7 @@ use crate::tested_core::types::Index;
 use crate::violation::Checked;
 
 /// The avoiding member must hand over within this many election timeouts.
-pub(crate) const HANDOVER_ELECTIONS: u64 = 5;
+pub(crate) const HANDOVER_ELECTION_TIMEOUTS: u64 = 5;
 
 /// The state of the avoiding member at the last check.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,29 +17,29 @@ pub(super) struct Observation {
     /// The avoiding member's last log index. A voter that has reached it by the next check is a possible successor.
     last_index: Index,
     /// Since when the member has been leading although a successor was available at every check.
-    needless_since: Option<u64>,
+    could_hand_over_since: Option<u64>,
 }
 
 impl World {
     /// Checks the avoiding member, at most twice in an election timeout.
     pub(super) fn check_leader_avoidance(&mut self) -> Checked {
         let Some(avoider) = self.options.avoider else { return Ok(()) };
-        let election = self.options.election_us();
+        let election_timeout = self.options.election_us();
         let previous = self.avoidance;
-        if self.now < previous.at + election / 2 {
+        if self.now < previous.at + election_timeout / 2 {
             return Ok(());
         }
 
-        let leads_needlessly = self.leader() == Some(avoider)
+        let could_hand_over = self.leader() == Some(avoider)
             && is_healthy(&self.nodes[&avoider])
             && self.network.is_healthy()
             && self.has_successor(avoider, previous.last_index);
-        let needless_since = leads_needlessly.then_some(previous.needless_since.unwrap_or(self.now));
+        let could_hand_over_since = could_hand_over.then_some(previous.could_hand_over_since.unwrap_or(self.now));
         let last_index = self.nodes[&avoider].process.as_ref().map_or(0, Process::last_index);
-        self.avoidance = Observation { at: self.now, last_index, needless_since };
+        self.avoidance = Observation { at: self.now, last_index, could_hand_over_since };
 
-        if let Some(since) = needless_since
-            && self.now - since > HANDOVER_ELECTIONS * election
+        if let Some(since) = could_hand_over_since
+            && self.now - since > HANDOVER_ELECTION_TIMEOUTS * election_timeout
         {
             let since_ms = since / 1_000;
             return Err(format!("V9: {avoider} avoids leadership, and has led beside a successor since {since_ms} ms"));

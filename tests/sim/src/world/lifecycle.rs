@@ -65,7 +65,7 @@ impl World {
     fn on_started(&mut self, member: u64, opened: Opened) -> Checked {
         let node = self.nodes.get_mut(&member).expect("a member of this cluster");
         let durable_term = node.machine.wal_model.durable.hard_state.term;
-        if node.is_settled_leader() && durable_term < node.role.term {
+        if node.is_established_leader() && durable_term < node.role.term {
             return Err(format!("R7: {member} led in term {} and is back in term {durable_term}", node.role.term));
         }
 
@@ -128,7 +128,7 @@ impl World {
         self.disconnect_watchers(member);
         self.disconnect_peers(member);
         if let Some(fetch) = fetch {
-            self.schedule_after_latency(fetch.source.taken(member, false));
+            self.schedule_after_latency(fetch.source.result_event(member, false));
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 //!
 //! The loop takes the earliest event, sets the time to it, and calls its handler, which may schedule further events.
 //! Handlers take no simulated time. Concurrency comes only from the random delays between events, so the seed decides
-//! every interleaving.
+//! every interleaving. Each process of a member has a number, its *life*. An event for a process carries that number,
+//! and is dropped if the process has ended.
 //!
 //! This file has the state and the loop. Most other files of the folder add the handlers of one topic to [`World`].
 
@@ -158,24 +159,24 @@ impl World {
     /// Schedules the first events. The clients, the faults and the operator begin late, so that the members can elect a
     /// leader first.
     fn schedule_first_events(&mut self) {
-        let election = self.options.election_us();
+        let election_timeout = self.options.election_us();
         for member in self.member_ids() {
-            let delay = self.rngs.scheduler.below(election / 2);
+            let delay = self.rngs.scheduler.below(election_timeout / 2);
             self.schedule_start(delay, member);
         }
 
         for client in 0..self.options.clients {
-            let delay = election * 2 + self.rngs.clients.below(election);
+            let delay = election_timeout * 2 + self.rngs.clients.below(election_timeout);
             self.schedule(delay, Event::Client { client });
         }
         for watcher in 0..self.watchers.len() {
-            let delay = self.rngs.clients.below(election * 2);
+            let delay = self.rngs.clients.below(election_timeout * 2);
             self.schedule(delay, Event::Watch { watcher });
         }
 
-        self.schedule(election * 3, Event::Fault);
-        if self.options.operator_pause_elections > 0 {
-            self.schedule(election * 4, Event::Operate);
+        self.schedule(election_timeout * 3, Event::Fault);
+        if self.options.operator_pause_timeouts > 0 {
+            self.schedule(election_timeout * 4, Event::Operate);
         }
     }
 
@@ -193,7 +194,7 @@ impl World {
     }
 
     fn handle(&mut self, event: Event) -> Checked {
-        if let Some(member) = event.handler()
+        if let Some(member) = event.handling_member()
             && let Some(paused_events) = &mut self.node_mut(member).paused_events
         {
             paused_events.push(event);
@@ -210,6 +211,7 @@ impl World {
             Event::Tick { member, life } => self.on_tick(member, life)?,
             Event::Settle { member, .. } => self.on_settle(member)?,
             Event::Synced { member, .. } => self.on_synced(member)?,
+            // A full disk may have room again.
             Event::Room { member, .. } => self.retry_append(member)?,
             Event::Apply { member, .. } => self.on_apply(member)?,
             Event::Hub { member, .. } => self.step_hub(member)?,
@@ -219,6 +221,7 @@ impl World {
             Event::Reset { member, of, .. } => self.feed(member, Input::Reset(MemberId(of)))?,
             Event::Unreachable { member, to, .. } => self.feed(member, Input::Unreachable(MemberId(to)))?,
             Event::Fetch { member, life } => self.step_fetch(member, life)?,
+            // The peer `to` has fetched an offered snapshot, or has failed to.
             Event::Taken { member, to, ok, .. } => self.feed(member, Input::SnapshotSent { to: MemberId(to), ok })?,
 
             Event::Start { member, life } => self.start(member, life)?,
@@ -239,6 +242,7 @@ impl World {
             Event::Fault => self.draw_fault()?,
             Event::FaultEnds { fault } => self.end_fault(fault)?,
             Event::Operate => self.step_operator(),
+            // The crash that the operator has planned for a membership change is due.
             Event::Trip { member, .. } => self.crash_during_change(member)?,
         }
         Ok(())

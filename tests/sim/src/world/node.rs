@@ -84,7 +84,7 @@ impl Node {
     }
 
     /// Whether the member last reported that it leads, and has committed an entry in its term.
-    pub(crate) fn is_settled_leader(&self) -> bool {
+    pub(crate) fn is_established_leader(&self) -> bool {
         self.role.kind == RoleKind::Leader && self.role.settled
     }
 

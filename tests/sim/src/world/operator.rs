@@ -19,7 +19,7 @@ impl World {
             return;
         }
 
-        let mean_pause = self.options.election_us() * self.options.operator_pause_elections;
+        let mean_pause = self.options.election_us() * self.options.operator_pause_timeouts;
         let pause = mean_pause / 4 + self.rngs.operator.below(mean_pause * 3 / 2);
         self.schedule(pause, Event::Operate);
 
@@ -56,6 +56,7 @@ impl World {
         let spare_voters = voters.len().saturating_sub(majority);
         let has_learners = !learners.is_empty();
         let promote = |members: Vec<MemberId>| members.into_iter().map(Step::Promote);
+        // `Step::Learn` makes a member a learner.
         let demote = |members: Vec<MemberId>| members.into_iter().map(Step::Learn);
         let remove = |members: Vec<MemberId>| members.into_iter().map(Step::Remove);
 

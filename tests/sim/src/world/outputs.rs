@@ -30,7 +30,7 @@ impl World {
             Output::RoleChanged(role) => self.on_role_changed(member, role)?,
             Output::PersistRequested(records) => {
                 self.check_persist_request(member, &records)?;
-                self.ambush_on_lease_expiry(member, &records);
+                self.inject_isolation_on_lease_expiry(member, &records);
             }
             Output::Committed(entries) => {
                 self.check_committed(member, &entries)?;
@@ -56,6 +56,7 @@ impl World {
         }
 
         if delivery.arrivals.is_empty() && self.rngs.scheduler.chance(LOSS_NOTICED_PERCENT) {
+            // `life` identifies the sender's process, so that the event is dropped if the sender restarts.
             let life = self.nodes[&from].life;
             self.schedule_after_latency(Event::Unreachable { member: from, life, to });
         }

@@ -39,7 +39,9 @@ impl World {
             return Ok(());
         }
 
-        let donor = (member + self.rngs.scheduler.below(members - 1)) % members + 1;
+        // Ids count from 1. Go round them from the next member on, stopping short of `member` itself.
+        let skipped = self.rngs.scheduler.below(members - 1);
+        let donor = (member + skipped) % members + 1;
         // Use the delete of an unused key as the barrier. Like the server's barrier, it changes nothing, and the model
         // can replay it.
         let barrier = DeleteRangeRequest { key: Bytes::from_static(b"\0barrier"), ..Default::default() };

@@ -22,7 +22,7 @@ impl World {
         let receiver = self.node_mut(to);
         let accepts = is_connected && receiver.is_responsive() && receiver.fetch.is_none();
         if !accepts {
-            self.schedule_after_latency(source.taken(to, false));
+            self.schedule_after_latency(source.result_event(to, false));
             return;
         }
 
@@ -56,7 +56,7 @@ impl World {
         let node = self.node_mut(member);
         node.fetch = None;
         node.expect_process_mut().is_fetching = false;
-        self.schedule(delay, source.taken(member, is_complete));
+        self.schedule(delay, source.result_event(member, is_complete));
         if is_complete {
             self.install_snapshot(member)?;
         }

@@ -14,8 +14,8 @@ use crate::tested_core::types::MonoMillis;
 use crate::tested_core::watch::Input as HubInput;
 use crate::violation::Checked;
 
-/// How often a process's timer fires per raft tick. The core gets a tick only when one is due.
-const TICKS_PER_RAFT_TICK: u64 = 2;
+/// How many times a process's timer fires per raft tick. The core gets a tick only when one is due.
+const TIMER_FIRINGS_PER_TICK: u64 = 2;
 
 /// The chance that the core settles right after an input, and not together with later ones.
 const SETTLE_AT_ONCE_PERCENT: u64 = 60;
@@ -106,7 +106,7 @@ impl World {
             Ok(())
         })?;
 
-        let interval = self.options.tick_ms * 1_000 / TICKS_PER_RAFT_TICK;
+        let interval = self.options.tick_ms * 1_000 / TIMER_FIRINGS_PER_TICK;
         let jitter = self.rngs.scheduler.below(interval / 8 + 1);
         let delay = self.nodes[&member].clock.true_duration(interval) + jitter;
         self.schedule(delay, Event::Tick { member, life });

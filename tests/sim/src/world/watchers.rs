@@ -12,8 +12,8 @@ use bytes::Bytes;
 impl World {
     /// Draws a watcher's action, and schedules the next one.
     pub(super) fn step_watcher(&mut self, watcher: usize) {
-        let election = self.options.election_us();
-        let pause = election / 2 + self.rngs.clients.below(election * 3);
+        let election_timeout = self.options.election_us();
+        let pause = election_timeout / 2 + self.rngs.clients.below(election_timeout * 3);
         let action = self.rngs.clients.below(10);
         self.schedule(pause, Event::Watch { watcher });
 

@@ -18,16 +18,16 @@ impl World {
         let max = Rng::new(fault.seed).below(2 * self.options.election_us());
         self.node_mut(fault.target).fsync_delays.insert(fault.number, DelayRange { min: 0, max });
 
-        self.shorten_if_only_member_is_damaged(fault);
+        self.shorten_if_unrepairable(fault);
     }
 
     pub(super) fn inject_disk_stall(&mut self, fault: &mut Injection) {
-        let election = self.options.election_us();
-        let stall = (2 + Rng::new(fault.seed).below(3)) * election;
+        let election_timeout = self.options.election_us();
+        let stall = (2 + Rng::new(fault.seed).below(3)) * election_timeout;
         self.node_mut(fault.target).fsync_delays.insert(fault.number, DelayRange { min: stall, max: stall });
 
         // Keep the fault short. An fsync that begins during the fault takes the full stall anyway.
-        fault.duration = election / 8 + fault.duration / 8;
+        fault.duration = election_timeout / 8 + fault.duration / 8;
     }
 
     pub(super) fn inject_sync_error(&mut self, fault: &mut Injection) {
@@ -36,7 +36,7 @@ impl World {
         machine.disk.fail_next_sync(failure);
         machine.sync_fault = Some(fault.number);
 
-        self.shorten_if_only_member_is_damaged(fault);
+        self.shorten_if_unrepairable(fault);
     }
 
     pub(super) fn inject_full_disk(&mut self, fault: &mut Injection) {
@@ -45,7 +45,7 @@ impl World {
         machine.fill_disk(room);
         machine.full_disk_faults.insert(fault.number);
 
-        self.shorten_if_only_member_is_damaged(fault);
+        self.shorten_if_unrepairable(fault);
     }
 
     /// Damages stored data. The process usually crashes first, so that its next start reads the data again.
@@ -73,13 +73,13 @@ impl World {
             }
         }
 
-        self.shorten_if_only_member_is_damaged(fault);
+        self.shorten_if_unrepairable(fault);
         Ok(())
     }
 
     /// Shortens a fault in a single-member cluster with a damaged disk. No peer can repair the member, so it may be
     /// unable to serve until the fault ends.
-    fn shorten_if_only_member_is_damaged(&self, fault: &mut Injection) {
+    fn shorten_if_unrepairable(&self, fault: &mut Injection) {
         if self.options.members == 1 && !self.nodes[&fault.target].machine.damages.is_empty() {
             fault.duration /= 4;
         }

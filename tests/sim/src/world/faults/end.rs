@@ -37,7 +37,8 @@ impl World {
             trace.fault_ended(self.now, fault);
         }
 
-        // Half of the lagging members restart with the database of another member, which is ahead of their WAL.
+        // A lag ends with the member's WAL far behind, so it is a chance to test recovery from a database that is ahead
+        // of the WAL. In half of the lags, kill the member and give it a copy of a peer's database.
         if kind == FaultKind::Lag && fault.is_multiple_of(2) {
             self.stop_by_fault(target, fault, Exit::Kill(StoreLoss::Foreign))?;
         }

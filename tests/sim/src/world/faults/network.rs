@@ -71,10 +71,10 @@ impl World {
 
     /// Delays all messages to a member for so long that it repeats a read before the answer arrives.
     pub(super) fn inject_late_messages(&mut self, fault: &mut Injection) {
-        let election = self.options.election_us();
-        fault.duration = 4 * election + 2 * fault.duration;
+        let election_timeout = self.options.election_us();
+        fault.duration = 4 * election_timeout + 2 * fault.duration;
 
-        let delay = (READ_ROUND_RETRY_MS * 1_000).max(election / 2) + fault.seed % (election / 2);
+        let delay = (READ_ROUND_RETRY_MS * 1_000).max(election_timeout / 2) + fault.seed % (election_timeout / 2);
         let degradation = Degradation { loss_per_mille: 0, delay: DelayRange { min: delay, max: delay } };
         for peer in self.peers_of(fault.target) {
             self.network.degrade(Link { from: peer, to: fault.target }, fault.number, degradation);
@@ -88,11 +88,11 @@ impl World {
         self.faults.ambush = Some(fault.number);
     }
 
-    /// Springs a waiting ambush if the `records` that a member persists expire a lease.
+    /// Isolates a member that is about to persist the expiry of a lease, if an `Ambush` fault is waiting for that.
     ///
     /// The member is isolated before the entry reaches a peer, and clients renew the lease at the next leader. The
     /// outdated expiry must not end the lease later.
-    pub(in crate::world) fn ambush_on_lease_expiry(&mut self, member: u64, records: &[Record]) {
+    pub(in crate::world) fn inject_isolation_on_lease_expiry(&mut self, member: u64, records: &[Record]) {
         let Some(fault) = self.faults.ambush else { return };
         let Some(lease) = records.iter().find_map(|record| lease_expired_by(member, record)) else { return };
 

@@ -49,7 +49,7 @@ pub(super) struct Injection {
 #[derive(Debug)]
 pub(crate) struct FaultSchedule {
     rng: Rng,
-    /// The enabled kinds, each as often as its weight says.
+    /// The enabled kinds, each repeated according to its weight.
     weighted_kinds: Vec<FaultKind>,
     /// Whether the run needs a minimum of effective faults. False if the plan omits anything, since the minimum may
     /// then be unreachable.
@@ -84,7 +84,7 @@ impl FaultSchedule {
         Self {
             rng,
             weighted_kinds,
-            needs_effective_faults: plan.is_whole(),
+            needs_effective_faults: plan.omits_nothing(),
             remaining: options.faults,
             is_healed: false,
             drawn: BTreeMap::new(),
@@ -98,9 +98,9 @@ impl FaultSchedule {
 
     /// Draws the next fault. Half of all faults aim at the leader, since it matters most.
     pub(super) fn draw(&mut self, options: &Options, leader: Option<u64>) -> Injection {
-        let election = options.election_us();
-        let next_after = election + self.rng.below(2 * election);
-        let duration = election / 4 + self.rng.below(3 * election);
+        let election_timeout = options.election_us();
+        let next_after = election_timeout + self.rng.below(2 * election_timeout);
+        let duration = election_timeout / 4 + self.rng.below(3 * election_timeout);
         let kind = self.draw_kind();
 
         let aims_at_leader = self.rng.below(2) == 0;
