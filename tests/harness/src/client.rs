@@ -33,7 +33,7 @@ pub struct Client {
 impl Client {
     /// Connects to `host:port`.
     pub async fn connect(endpoint: &str) -> Result<Self> {
-        Ok(Self::over(Endpoint::from_shared(format!("http://{endpoint}"))?.connect().await?))
+        Ok(Self::from_channel(Endpoint::from_shared(format!("http://{endpoint}"))?.connect().await?))
     }
 
     /// Connects to a port of 127.0.0.1 with TLS, with the files that `mechi certs add-client` has put into `folder`.
@@ -46,10 +46,12 @@ impl Client {
         // The channel gets this one connection, and cannot make another.
         let mut stream = Some(TokioIo::new(stream));
         let once = tower::service_fn(move |_| std::future::ready(stream.take().ok_or("the connection has ended")));
-        Ok(Self::over(Endpoint::from_shared(format!("https://{endpoint}"))?.connect_with_connector(once).await?))
+        Ok(Self::from_channel(
+            Endpoint::from_shared(format!("https://{endpoint}"))?.connect_with_connector(once).await?,
+        ))
     }
 
-    fn over(channel: Channel) -> Self {
+    fn from_channel(channel: Channel) -> Self {
         let max = usize::MAX;
         Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(max).max_encoding_message_size(max),

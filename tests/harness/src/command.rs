@@ -21,10 +21,16 @@ pub struct Ran {
 }
 
 impl Ran {
+    /// Asserts that it succeeded.
+    #[track_caller]
+    pub fn assert_success(&self) {
+        assert!(self.is_done, "{} ended with {:?}:\n{}", self.command, self.code, self.said);
+    }
+
     /// Asserts that it succeeded; returns its standard output.
     #[track_caller]
     pub fn ok(&self) -> String {
-        assert!(self.is_done, "{} ended with {:?}:\n{}", self.command, self.code, self.said);
+        self.assert_success();
         self.out.clone()
     }
 

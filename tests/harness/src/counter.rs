@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 /// The time limit of one write; a member that is paused or was removed does not answer.
-const WRITE_MAX: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time between two writes, and before each connection.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -93,7 +93,7 @@ async fn write(shared: Arc<Shared>) {
         let Ok(mut client) = Client::connect(&shared.endpoint(turn)).await else { continue };
 
         let mut next = shared.written.load(Relaxed) + 1;
-        while let Ok(Ok(_)) = timeout(WRITE_MAX, client.put(shared.key(next), next.to_string())).await {
+        while let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, client.put(shared.key(next), next.to_string())).await {
             shared.written.store(next, Relaxed);
             if shared.stop.load(Relaxed) {
                 return;

@@ -44,7 +44,7 @@ pub fn copy(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect("a test's folder is writable");
     }
-    command::run("cp", [Path::new("-a"), from, to]).ok();
+    command::run("cp", [Path::new("-a"), from, to]).assert_success();
 }
 
 /// Flips a bit of the byte at `offset`.

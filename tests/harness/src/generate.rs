@@ -26,7 +26,7 @@ pub enum Op {
     HashKv(pb::HashKvRequest),
 }
 
-/// What the generator knows about the store; it chooses revisions near these two revisions.
+/// What the generator knows about the store. It draws the revisions of requests from around these values.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
     /// The newest revision in a response.
@@ -178,22 +178,22 @@ fn txn(rng: &mut Rng, known: Known, depth: u32) -> pb::TxnRequest {
 /// Whether `op` may crash a real etcd (3.5.1 to 3.7.1). A put that keeps the old value or lease needs an existing key,
 /// but etcd checks that only before the transaction. If an earlier step of the transaction deletes the key, every
 /// member panics.
-pub fn stops_etcd(op: &Op) -> bool {
+pub fn may_crash_etcd(op: &Op) -> bool {
     let Op::Txn(txn) = op else { return false };
-    keeps_after_delete(&txn.success, &mut false) || keeps_after_delete(&txn.failure, &mut false)
+    reuses_key_after_delete(&txn.success, &mut false) || reuses_key_after_delete(&txn.failure, &mut false)
 }
 
 /// Whether a put that keeps its key's value or lease may follow a delete. `has_deleted` says whether a delete may have
 /// run before these steps, and is set if one of them is a delete.
-fn keeps_after_delete(steps: &[pb::RequestOp], has_deleted: &mut bool) -> bool {
+fn reuses_key_after_delete(steps: &[pb::RequestOp], has_deleted: &mut bool) -> bool {
     for step in steps {
         match &step.request {
             Some(Request::RequestPut(put)) if *has_deleted && (put.ignore_value || put.ignore_lease) => return true,
             Some(Request::RequestDeleteRange(_)) => *has_deleted = true,
             Some(Request::RequestTxn(txn)) => {
                 let mut has_deleted_on_failure = *has_deleted;
-                if keeps_after_delete(&txn.success, has_deleted)
-                    || keeps_after_delete(&txn.failure, &mut has_deleted_on_failure)
+                if reuses_key_after_delete(&txn.success, has_deleted)
+                    || reuses_key_after_delete(&txn.failure, &mut has_deleted_on_failure)
                 {
                     return true;
                 }

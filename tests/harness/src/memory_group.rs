@@ -58,6 +58,7 @@ impl MemoryGroup {
     pub fn peak(&self) -> u64 {
         let path = self.path.join(self.version.peak);
         let peak = std::fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or_default();
+        // Try to reset the peak for the next call.
         let _ = std::fs::write(path, "0");
         peak
     }

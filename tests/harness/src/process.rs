@@ -25,7 +25,7 @@ use tempfile::TempDir;
 pub const STOP_MAX: Duration = Duration::from_secs(60);
 
 /// How long the answer to one HTTP request may take.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lines of a log that a failure shows.
 const TAIL_LINES: usize = 30;
@@ -373,7 +373,7 @@ impl Server {
         self.signal(SIGSTOP)?;
 
         let pid = self.process_id.load(Ordering::Relaxed);
-        wait::blocking_within(ANSWER_MAX, || have_all_threads_stopped(pid))
+        wait::blocking_within(RESPONSE_TIMEOUT, || have_all_threads_stopped(pid))
             .context("the process does not stop at SIGSTOP")
     }
 
@@ -543,7 +543,7 @@ pub fn http_get(endpoint: &str, path: &str) -> Result<(u16, String)> {
 /// One raw HTTP/1.1 exchange; returns the status code and the body.
 pub fn http(endpoint: &str, request: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(endpoint)?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
 
     let mut response = Vec::new();

@@ -25,7 +25,7 @@ pub enum Answer {
 
 impl Answer {
     /// Updates the generator's newest revision and compact revision in `known` from this response to `op`.
-    pub fn teach(&self, op: &Op, known: &mut Known) {
+    pub fn update_known(&self, op: &Op, known: &mut Known) {
         let header = match self {
             Self::Range(answer) => &answer.header,
             Self::Put(answer) => &answer.header,

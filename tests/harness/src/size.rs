@@ -36,7 +36,8 @@ pub fn seeds(short: u64, long: u64) -> Range<u64> {
     chosen_seeds().unwrap_or(0..scaled(short, long))
 }
 
-/// Whether the test runs its usual seeds. Only the usual seeds are known to cover every kind of fault together.
+/// Whether the test runs its default seeds. A test may assert that every kind of fault has occurred only then, since
+/// other seeds may miss some kinds.
 pub fn has_usual_seeds() -> bool {
     std::env::var_os(SEED_VARIABLE).is_none()
 }

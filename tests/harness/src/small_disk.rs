@@ -40,7 +40,7 @@ impl SmallDisk {
         std::fs::create_dir_all(at).expect("a folder");
         let enter = self.enter();
         crate::command::output(Command::new(&enter[0]).args(&enter[1..]).args(["sh", "-c", &mount_command(at, mib)]))
-            .ok();
+            .assert_success();
     }
 
     /// The command prefix that starts a program inside the namespace.
@@ -58,10 +58,10 @@ impl SmallDisk {
     pub fn fill(&self) {
         let mut file =
             std::fs::File::options().create(true).append(true).open(self.path().join(FILLER)).expect("opens");
-        for piece in [vec![1; 1 << 20], vec![1; 4 << 10]] {
-            let error = std::iter::repeat_with(|| file.write_all(&piece)).find_map(Result::err);
-            assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::StorageFull));
-        }
+
+        // Large pieces fill the disk quickly, and single pages then take any space that is left.
+        write_until_full(&mut file, 1 << 20);
+        write_until_full(&mut file, 4 << 10);
     }
 
     /// Frees what [`SmallDisk::fill`] has taken, if anything.
@@ -74,6 +74,16 @@ impl SmallDisk {
     /// An absolute path in the namespace as seen from outside.
     pub fn outside(&self, path: &Path) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{}", self.holder.id(), path.display()))
+    }
+}
+
+fn write_until_full(file: &mut std::fs::File, piece_bytes: usize) {
+    let piece = vec![1; piece_bytes];
+    loop {
+        if let Err(error) = file.write_all(&piece) {
+            assert_eq!(error.kind(), ErrorKind::StorageFull);
+            return;
+        }
     }
 }
 

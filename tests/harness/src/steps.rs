@@ -13,7 +13,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 /// The time limit of one attempt of [`Server::call`]: etcd never answers a request that came while it had no leader.
-const ATTEMPT_MAX: Duration = Duration::from_secs(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Server {
     /// Configures a Mechi member of this build in a temporary folder, without starting it.
@@ -79,7 +79,7 @@ impl Server {
     pub async fn call<T>(&self, call: impl AsyncFn(Client) -> Result<T, tonic::Status>) -> T {
         let attempt = async || anyhow::Ok(call(Client::connect(&self.endpoint()).await?).await?);
         let what = format!("a call to {} succeeds", self.name);
-        wait::until(&what, async || tokio::time::timeout(ATTEMPT_MAX, attempt()).await?).await
+        wait::until(&what, async || tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await?).await
     }
 
     /// Runs `mechictl` with the words of `line`, and with time limits for a busy machine.

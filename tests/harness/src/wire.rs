@@ -148,9 +148,9 @@ pub async fn put_all(client: &mut Client, pairs: impl Iterator<Item = (String, B
     Ok(revision)
 }
 
-/// A gRPC frame around `message`; `packed` marks it as compressed.
-pub fn frame(message: &[u8], packed: bool) -> Bytes {
-    let mut frame = BytesMut::from(&[u8::from(packed)][..]);
+/// A gRPC frame around `message`; `is_compressed` marks it as compressed.
+pub fn frame(message: &[u8], is_compressed: bool) -> Bytes {
+    let mut frame = BytesMut::from(&[u8::from(is_compressed)][..]);
     frame.extend_from_slice(&(message.len() as u32).to_be_bytes());
     frame.extend_from_slice(message);
     frame.freeze()

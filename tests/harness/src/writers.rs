@@ -135,24 +135,24 @@ async fn all_latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Du
     join_all(writers).await.concat()
 }
 
-fn p99_of(took: &mut [Duration]) -> Duration {
-    took.sort_unstable();
-    took.get(took.len() * 99 / 100).copied().unwrap_or_default()
+fn p99_of(durations: &mut [Duration]) -> Duration {
+    durations.sort_unstable();
+    durations.get(durations.len() * 99 / 100).copied().unwrap_or_default()
 }
 
 /// Puts on one connection until `done`, and returns the time of each put.
 async fn latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Duration> {
     let mut client = Client::connect(endpoint).await.expect("it answers");
-    let mut took = Vec::new();
+    let mut durations = Vec::new();
     tokio::pin!(done);
     loop {
         let began = Instant::now();
         tokio::select! {
             biased;
-            () = &mut done => return took,
+            () = &mut done => return durations,
             put = client.put("writer", vec![b'x'; 1_000]) => drop(put.expect("puts")),
         }
-        took.push(began.elapsed());
+        durations.push(began.elapsed());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -177,9 +177,9 @@ pub async fn idle_p99(endpoint: &str, rounds: u64) -> IdleP99 {
     let mut all = Vec::new();
     let mut best_round = Duration::MAX;
     for _ in 0..rounds {
-        let mut took = all_latencies(endpoint, tokio::time::sleep(Duration::from_secs(2))).await;
-        best_round = best_round.min(p99_of(&mut took));
-        all.append(&mut took);
+        let mut durations = all_latencies(endpoint, tokio::time::sleep(Duration::from_secs(2))).await;
+        best_round = best_round.min(p99_of(&mut durations));
+        all.append(&mut durations);
     }
     IdleP99 { all: p99_of(&mut all), best_round }
 }

@@ -110,7 +110,7 @@ async fn history(members: usize, seed: u64) -> Count {
     let (mut our_live, mut their_live) = (everything(&mut ours).await, everything(&mut theirs).await);
     for n in 0..size::fixed(1_000, 2_500) as usize {
         let op = generate::op(&mut rng, known);
-        if generate::stops_etcd(&op) {
+        if generate::may_crash_etcd(&op) {
             continue;
         }
         let turn = turns.below(members as u64) as usize;
@@ -126,7 +126,7 @@ async fn history(members: usize, seed: u64) -> Count {
         }
         count.operations += 1;
         count.refused += usize::from(matches!(real, Answer::Refused(..)));
-        real.teach(&op, &mut known);
+        real.update_known(&op, &mut known);
         if let (Op::Compact(request), Answer::Compact(_)) = (&op, &real) {
             compactions.insert(request.revision);
             etcd.finish_compaction(request.revision).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// How long an election, a restart or catching up may take on a busy machine.
-const CONVERGE_MAX: Duration = Duration::from_secs(120);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The timeout of a request to a member that is expected to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ impl Cluster {
 
     /// Waits until one of `among` leads and a majority of all members agree on it; returns its number.
     pub async fn wait_for_leader(&self, among: &[usize]) -> Result<usize> {
-        let leader = wait::within(CONVERGE_MAX, || self.agreed_leader(among)).await;
+        let leader = wait::within(CONVERGE_TIMEOUT, || self.agreed_leader(among)).await;
         leader.with_context(|| format!("no leader among {among:?}:\n{}", self.logs()))
     }
 
@@ -120,7 +120,7 @@ impl Cluster {
             let moved = self.move_leader(to).await;
             if self.leader_now().await == Some(to) { Ok(()) } else { Err(moved) }
         };
-        wait::within(CONVERGE_MAX, poll).await.with_context(|| format!("{} does not lead", self.name(to)))
+        wait::within(CONVERGE_TIMEOUT, poll).await.with_context(|| format!("{} does not lead", self.name(to)))
     }
 
     /// Whether member `n` answers a linearizable read.
@@ -152,7 +152,7 @@ impl Cluster {
     /// Fails if a member has ended or does not serve in time, and also records a violation. The error quotes the end of
     /// the member's log.
     pub async fn wait_until_all_serve(&self) -> Result<()> {
-        let waits = (0..self.len()).map(|n| self.serves_within(n, CONVERGE_MAX));
+        let waits = (0..self.len()).map(|n| self.serves_within(n, CONVERGE_TIMEOUT));
         let outcomes = futures_util::future::join_all(waits).await;
 
         let mut failures = Vec::new();
@@ -160,7 +160,7 @@ impl Cluster {
             let what = match outcome {
                 Outcome::Serves => continue,
                 Outcome::Ended(status) => format!("ended with {status}"),
-                Outcome::Late => format!("{LATE} does not serve within {CONVERGE_MAX:?}"),
+                Outcome::Late => format!("{LATE} does not serve within {CONVERGE_TIMEOUT:?}"),
             };
             self.violation(n, &format!("{what}, although no fault was left"));
             failures.push(format!("{} {what}; its log:\n{}", self.name(n), self.members[n].log_tail()));
@@ -179,7 +179,7 @@ impl Cluster {
             ensure!(have_converged, "their applied indexes differ: {all:?}");
             Ok(all)
         };
-        let all = wait::within(CONVERGE_MAX, poll).await;
+        let all = wait::within(CONVERGE_TIMEOUT, poll).await;
         let all = all.with_context(|| format!("the members do not converge:\n{}", self.logs()))?;
 
         ensure!(all.windows(2).all(|pair| pair[0] == pair[1]), "the members differ: {all:?}\n{}", self.logs());

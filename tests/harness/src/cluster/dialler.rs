@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// How often a connection is looked up before we give up.
+/// How many times a connection is looked up before we give up.
 const LOOKUPS_MAX: usize = 20;
 
 /// The time between two lookups.
@@ -20,10 +20,10 @@ pub type Pids = Arc<[Arc<AtomicU32>]>;
 
 /// The last copy of the kernel's socket table, which concurrent lookups share. With thousands of sockets on the
 /// machine, reading the table once per connection would exceed the members' connect timeout.
-static LAST_READING: Mutex<Option<Reading>> = Mutex::const_new(None);
+static LAST_TABLE_COPY: Mutex<Option<TableCopy>> = Mutex::const_new(None);
 
 /// The table of TCP sockets at one time.
-struct Reading {
+struct TableCopy {
     began: Instant,
     table: Arc<str>,
 }
@@ -54,20 +54,20 @@ pub async fn identify(port: u16, to: u16, pids: Pids) -> Option<usize> {
     None
 }
 
-/// Returns the table from a reading that began after this call.
+/// Returns a copy of the table that is newer than this call, and so includes the connection to look up.
 async fn fresh_table() -> Option<Arc<str>> {
     let called = Instant::now();
-    let mut last_reading = LAST_READING.lock().await;
-    if let Some(reading) = &*last_reading
-        && reading.began > called
+    let mut last_copy = LAST_TABLE_COPY.lock().await;
+    if let Some(copy) = &*last_copy
+        && copy.began > called
     {
-        return Some(reading.table.clone());
+        return Some(copy.table.clone());
     }
 
     let began = Instant::now();
     let text = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/net/tcp")).await;
     let table: Arc<str> = text.ok()?.ok()?.into();
-    *last_reading = Some(Reading { began, table: table.clone() });
+    *last_copy = Some(TableCopy { began, table: table.clone() });
     Some(table)
 }
 

@@ -304,6 +304,7 @@ impl Cluster {
     /// Fails if there was no process, or it did not stop in time and was killed.
     pub fn stop(&self, n: usize) -> Result<ExitStatus> {
         let status = self.members[n].stop();
+        // Kill a member that has not stopped in time, and close its client port in either case.
         self.kill(n)?;
         status
     }
@@ -359,6 +360,7 @@ impl Cluster {
 
     /// Whether member `n` has a process, which may be paused.
     pub fn is_running(&self, n: usize) -> bool {
+        // Reap the process if it has ended, which clears its id.
         self.ended(n);
         self.members[n].pid().is_some()
     }
@@ -419,7 +421,7 @@ impl Cluster {
         self.clients[n].change(ANYBODY, |rule| rule.resets += 1);
     }
 
-    /// How often the proxies have blocked, delayed or closed traffic so far.
+    /// How many times the proxies have blocked, delayed or closed traffic so far.
     pub fn held_up(&self) -> u64 {
         self.clients.iter().chain(&self.peers).map(Proxy::held_up).sum()
     }

@@ -201,16 +201,16 @@ fn bind(port: u16) -> std::io::Result<TcpListener> {
 async fn accept_connections(mut listener: Listener, shared: Arc<Shared>, seed: u64) {
     let mut connections = JoinSet::new();
     for number in 0_u64.. {
-        let Some((dialled, address)) = listener.accept().await else { return };
+        let Some((incoming, address)) = listener.accept().await else { return };
 
         // Remove finished tasks, which the set would otherwise keep.
         while connections.try_join_next().is_some() {}
-        connections.spawn(serve(shared.clone(), dialled, address.port(), Rng::new(seed ^ (number << 8))));
+        connections.spawn(serve(shared.clone(), incoming, address.port(), Rng::new(seed ^ (number << 8))));
     }
 }
 
 /// Passes a connection on, until one side ends it or its rule resets it.
-async fn serve(shared: Arc<Shared>, dialled: TcpStream, dialler_port: u16, rng: Rng) {
+async fn serve(shared: Arc<Shared>, incoming: TcpStream, dialler_port: u16, rng: Rng) {
     let dialler = match &shared.diallers {
         Diallers::Anybody => Some(ANYBODY),
         Diallers::Members(pids) => identify(dialler_port, shared.port, pids.clone()).await,
@@ -219,7 +219,7 @@ async fn serve(shared: Arc<Shared>, dialled: TcpStream, dialler_port: u16, rng: 
 
     let mut rule = shared.rule(dialler);
     let resets_before = rule.borrow().resets;
-    let relaying = relay(&shared, dialled, rule.clone(), rng);
+    let relaying = relay(&shared, incoming, rule.clone(), rng);
     tokio::select! {
         // An error needs no report, since both sides notice how their connection has ended.
         _ = relaying => {}
@@ -228,7 +228,7 @@ async fn serve(shared: Arc<Shared>, dialled: TcpStream, dialler_port: u16, rng: 
 }
 
 /// Connects to the server, and passes data on in both directions until one of them ends.
-async fn relay(shared: &Shared, dialled: TcpStream, mut rule: watch::Receiver<Rule>, mut rng: Rng) -> Result<()> {
+async fn relay(shared: &Shared, incoming: TcpStream, mut rule: watch::Receiver<Rule>, mut rng: Rng) -> Result<()> {
     // TCP's handshake needs both directions.
     let is_cut = rule.borrow().is_cut();
     if is_cut {
@@ -238,8 +238,8 @@ async fn relay(shared: &Shared, dialled: TcpStream, mut rule: watch::Receiver<Ru
 
     let server = TcpStream::connect(shared.server).await?;
     server.set_nodelay(true)?;
-    dialled.set_nodelay(true)?;
-    let (dialler_reader, dialler_writer) = dialled.into_split();
+    incoming.set_nodelay(true)?;
+    let (dialler_reader, dialler_writer) = incoming.into_split();
     let (server_reader, server_writer) = server.into_split();
 
     let to_server = Direction { shared, rule: rule.clone(), link_of: |rule| rule.to_server };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// How long the cluster may take to accept a change of its members while there are faults.
-const CHANGE_MAX: Duration = Duration::from_secs(60);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -25,7 +25,7 @@ impl Cluster {
         self.joins[n].store(true, Ordering::Relaxed);
 
         let replaced =
-            wait::within(CHANGE_MAX, || async move { self.try_replace(n, url).await.unwrap_or(false) }).await;
+            wait::within(CHANGE_TIMEOUT, || async move { self.try_replace(n, url).await.unwrap_or(false) }).await;
         replaced.with_context(|| format!("{} was not replaced:\n{}", self.name(n), self.logs()))
     }
 

@@ -150,7 +150,7 @@ impl History {
         let op = generate::op(&mut self.rng, self.known);
         let Client { kv, lease, .. } = &mut self.client;
         let header = match op {
-            _ if generate::stops_etcd(&op) => return,
+            _ if generate::may_crash_etcd(&op) => return,
             Op::Put(put) => kv.put(by(token, put)).await.map(|done| done.into_inner().header),
             Op::DeleteRange(delete) => kv.delete_range(by(token, delete)).await.map(|done| done.into_inner().header),
             Op::Txn(txn) => kv.txn(by(token, txn)).await.map(|done| done.into_inner().header),

@@ -15,11 +15,11 @@ const OPS: usize = 200;
 async fn apply(clients: &mut [&mut Client], rng: &mut Rng, known: &mut Known) {
     for _ in 0..OPS {
         let op = generate::op(rng, *known);
-        if generate::stops_etcd(&op) {
+        if generate::may_crash_etcd(&op) {
             continue;
         }
         for client in clients.iter_mut() {
-            run(client, &op).await.teach(&op, known);
+            run(client, &op).await.update_known(&op, known);
         }
     }
 }
