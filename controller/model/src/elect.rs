@@ -75,9 +75,9 @@ pub struct Elector {
     lease: Option<Lease>,
     token: Option<Revision>,
     /// Whether a request is in flight.
-    is_waiting: bool,
+    is_request_in_flight: bool,
     /// After a failure, no request is sent before this time.
-    rest_until_ms: u64,
+    backoff_until_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,8 +100,8 @@ impl Elector {
             deadline_ms: ttl_ms * 2 / 3,
             lease: None,
             token: None,
-            is_waiting: false,
-            rest_until_ms: 0,
+            is_request_in_flight: false,
+            backoff_until_ms: 0,
         }
     }
 
@@ -139,7 +139,7 @@ impl Elector {
     /// `election` is the election's key in the caller's cache, and `at` is the revision of that cache.
     pub fn next_request(&mut self, election: Option<&KeyValue>, at: Revision, now_ms: u64) -> Option<Request> {
         self.observe(election, at);
-        if self.is_waiting || now_ms < self.rest_until_ms {
+        if self.is_request_in_flight || now_ms < self.backoff_until_ms {
             return None;
         }
 
@@ -152,7 +152,7 @@ impl Elector {
             Some(_) => return None,
         };
 
-        self.is_waiting = true;
+        self.is_request_in_flight = true;
         Some(request)
     }
 
@@ -165,22 +165,22 @@ impl Elector {
     /// When to ask for the next request, if nothing happens before.
     pub fn due_ms(&self) -> u64 {
         let renewal_ms = self.lease.map_or(0, |lease| lease.due_ms);
-        renewal_ms.max(self.rest_until_ms)
+        renewal_ms.max(self.backoff_until_ms)
     }
 
     /// Takes the response to [`Request::Grant`], which was sent at `asked_ms`.
     pub fn granted(&mut self, answer: Result<LeaseId, Error>, asked_ms: u64, now_ms: u64) {
-        self.is_waiting = false;
+        self.is_request_in_flight = false;
         match answer {
             Ok(id) => self.lease = Some(Lease { id, renewed_ms: asked_ms, due_ms: asked_ms + self.period_ms }),
             // The store may have granted a lease despite the error. No key is attached to it, so we let it expire.
-            Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
+            Err(_) => self.backoff_until_ms = now_ms + RETRY_MS,
         }
     }
 
     /// Takes the response to [`Request::KeepAlive`], which was sent at `asked_ms`.
     pub fn kept_alive(&mut self, answer: Result<(), Error>, asked_ms: u64, now_ms: u64) {
-        self.is_waiting = false;
+        self.is_request_in_flight = false;
         let Some(lease) = &mut self.lease else { return };
 
         match answer {
@@ -199,12 +199,12 @@ impl Elector {
 
     /// Takes the response to [`Request::Campaign`]. If the outcome is unknown, the cache will show it.
     pub fn campaigned(&mut self, answer: Result<Outcome, Error>, now_ms: u64) {
-        self.is_waiting = false;
+        self.is_request_in_flight = false;
         match answer {
             Ok(Outcome::Committed(revision)) => self.token = Some(revision),
-            Ok(Outcome::Refused { .. }) => self.rest_until_ms = now_ms + RETRY_MS,
+            Ok(Outcome::Refused { .. }) => self.backoff_until_ms = now_ms + RETRY_MS,
             Err(Error::LeaseNotFound) => self.lease = None,
-            Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
+            Err(_) => self.backoff_until_ms = now_ms + RETRY_MS,
         }
     }
 

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 pub const VERSION: u64 = 2;
 
 /// This program's version.
-const OWN: &str = env!("CARGO_PKG_VERSION");
+const PROGRAM_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The components with an election.
 pub(crate) const COMPONENTS: [&str; 2] = ["controllers", "scheduler"];
@@ -33,8 +33,8 @@ pub(crate) const NOTICE: &str =
 pub enum Refusal {
     /// A newer version wrote the data.
     #[error(
-        "the control plane's data has format {format}, written by mechi-control {by}, and this is mechi-control {OWN}, which \
-         reads formats up to {VERSION}: use mechi-control {by} or a newer one"
+        "the control plane's data has format {format}, written by mechi-control {by}, and this is mechi-control \
+         {PROGRAM_VERSION}, which reads formats up to {VERSION}: use mechi-control {by} or a newer one"
     )]
     Newer {
         /// The data's format.
@@ -47,8 +47,8 @@ pub enum Refusal {
     Unknown(String),
     /// The store has objects of the first format.
     #[error(
-        "the store has objects of an older mechi-control, {0} for example. Nothing was changed. `mechi-control migrate --dry-run` \
-         shows what a migration does; then stop the older replicas and run `mechi-control migrate`"
+        "the store has objects of an older mechi-control, {0} for example. Nothing was changed. `mechi-control migrate \
+         --dry-run` shows what a migration does; then stop the older replicas and run `mechi-control migrate`"
     )]
     Old(String),
     /// A migration was interrupted, or is still running.
@@ -71,7 +71,7 @@ pub enum Refusal {
 
 /// The value that this version writes into the format key.
 pub(crate) fn marker(is_migrating: bool) -> String {
-    let mut value = json!({"format": VERSION, "version": OWN});
+    let mut value = json!({"format": VERSION, "version": PROGRAM_VERSION});
     if is_migrating {
         value["migrating"] = json!(true);
     }
@@ -123,8 +123,8 @@ pub async fn check<K: Kv>(kv: &K) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks a store like [`check`], writes the format key if there is none, and holds the first format's elections, so
-/// that no replica of an older version ever leads.
+/// Checks a store like [`check`], writes the format key if there is none, and occupies the election keys of format 1,
+/// so that no replica of an older version ever leads.
 ///
 /// # Errors
 ///
@@ -249,8 +249,8 @@ mod tests {
             assert_eq!(
                 refused.expect_err("it is newer").to_string(),
                 format!(
-                    "the control plane's data has format 3, written by mechi-control 9.1.0, and this is mechi-control {OWN}, \
-                     which reads formats up to 2: use mechi-control 9.1.0 or a newer one"
+                    "the control plane's data has format 3, written by mechi-control 9.1.0, and this is mechi-control \
+                     {PROGRAM_VERSION}, which reads formats up to 2: use mechi-control 9.1.0 or a newer one"
                 )
             );
         }

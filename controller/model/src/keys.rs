@@ -189,7 +189,7 @@ impl ObjectKey {
     }
 
     /// A key that sorts directly before all other-kind objects (see [`OTHER`]) of a namespace.
-    pub(crate) fn below_others(namespace: &str) -> Self {
+    pub(crate) fn start_of_others(namespace: &str) -> Self {
         Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/").into() }
     }
 
@@ -220,7 +220,7 @@ impl ObjectKey {
     }
 
     /// A lower bound for all names of a kind, including invalid ones that other programs wrote.
-    pub(crate) fn below_all(kind: Kind) -> Self {
+    pub(crate) fn start_of_kind(kind: Kind) -> Self {
         Self { kind, path: "".into() }
     }
 
@@ -367,7 +367,7 @@ mod tests {
         assert_eq!((node.namespace(), node.name()), ("", "n1"));
         let odd = ObjectKey::parse(b"/mechi-control/pods/-a/b").expect("an invalid namespace, but a key");
         assert_eq!((odd.namespace(), odd.name()), ("-a", "b"));
-        assert!(ObjectKey::below_all(Kind::Pod) < odd && node < ObjectKey::below_all(Kind::Pod));
+        assert!(ObjectKey::start_of_kind(Kind::Pod) < odd && node < ObjectKey::start_of_kind(Kind::Pod));
         for other in [
             "/mechi-control/pods/web",
             "/mechi-control/pods//web",

@@ -13,7 +13,8 @@ pub const WATCH_BATCH_REVISIONS_MAX: usize = 1_000;
 /// write a Deployment together with a ReplicaSet, or a ReplicaSet together with a pod.
 pub const OBJECT_BYTES_MAX: usize = 640 << 10;
 
-/// Bytes that a controller may add to two objects in one transaction: owners, labels, conditions, keys.
+/// The room that a transaction with two objects reserves for their keys, and for the owners, labels and conditions that
+/// a controller adds to them.
 pub const OBJECTS_APART_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(2 * OBJECT_BYTES_MAX + OBJECTS_APART_BYTES_MAX <= TXN_BYTES_MAX);
@@ -57,7 +58,7 @@ pub const UNREADABLE_NAMED_MAX: usize = 10;
 /// Objects that a migration moves in one transaction.
 pub const MIGRATE_BATCH_MAX: usize = 20;
 
-/// Passes of a migration over objects that other programs changed meanwhile.
+/// Passes that a migration makes over the objects. It needs another pass if other programs change them meanwhile.
 pub const MIGRATE_ROUNDS_MAX: usize = 100;
 
 /// Keys per page when the API lists objects.
@@ -98,7 +99,7 @@ pub const BINDS_MAX: usize = 63;
 /// key and the leader's fencing token.
 pub const VICTIMS_MAX: usize = 100;
 
-/// Transactions in flight of a scheduler or a fleet.
+/// Transactions that a scheduler, or a fleet of simulated nodes, may have in flight.
 pub const IN_FLIGHT_MAX: usize = 8;
 
 /// The name of [`IN_FLIGHT_MAX`] in version 0.1.0.
@@ -120,7 +121,7 @@ pub const EVICTION_SECONDS_MIN: i64 = 10;
 /// Evictions in a zone stop once this percentage of its nodes is not ready.
 pub const BRAKE_PERCENT: usize = 55;
 
-/// The TTL of a node's heartbeat, and for how long a new leader evicts no pods.
+/// The TTL of a node's heartbeat. A new leader also waits this long before it evicts any pod.
 pub const HEARTBEAT_MS: u64 = 10_000;
 
 /// Seconds until a new node without a heartbeat is marked Unknown.

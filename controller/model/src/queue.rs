@@ -68,7 +68,7 @@ pub struct Queue<K> {
     delayed: BTreeSet<(u64, K)>,
     /// Finished keys whose gate the cache has not reached yet, ordered by gate. We keep their entries until then, so
     /// that the gate still applies if a key is added again.
-    closed_gates: BTreeSet<(Revision, K)>,
+    finished_with_gate: BTreeSet<(Revision, K)>,
     /// How many keys have become ready so far.
     arrivals: u64,
     cache_revision: Revision,
@@ -111,7 +111,7 @@ impl<K> Default for Queue<K> {
             ready: BTreeMap::new(),
             gated: BTreeSet::new(),
             delayed: BTreeSet::new(),
-            closed_gates: BTreeSet::new(),
+            finished_with_gate: BTreeSet::new(),
             arrivals: 0,
             cache_revision: 0,
         }
@@ -165,10 +165,10 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             self.enqueue(key.clone(), priority);
         }
 
-        while let Some((gate, _)) = self.closed_gates.first()
+        while let Some((gate, _)) = self.finished_with_gate.first()
             && *gate <= self.cache_revision
         {
-            let (_, key) = self.closed_gates.pop_first().expect("the set has a first item");
+            let (_, key) = self.finished_with_gate.pop_first().expect("the set has a first item");
             self.forget_if_idle(&key);
         }
     }
@@ -204,7 +204,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             return;
         }
         if entry.gate > self.cache_revision {
-            self.closed_gates.insert((entry.gate, key.clone()));
+            self.finished_with_gate.insert((entry.gate, key.clone()));
         }
         self.forget_if_idle(key);
     }

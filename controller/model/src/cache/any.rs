@@ -10,7 +10,7 @@ use crate::types::meta::OwnerReference;
 
 #[doc(hidden)]
 impl Cache {
-    /// An object, without parsing it.
+    /// Looks up an object of any kind, without parsing it.
     pub fn any(&self, key: &ObjectKey) -> Option<Any<'_>> {
         self.entries.get(key).map(|entry| entry.any())
     }
@@ -72,7 +72,7 @@ impl Cache {
             .flat_map(move |kind| self.any_in(kind.resource(), namespace));
         let without_struct = self
             .entries
-            .range(ObjectKey::below_others(namespace)..)
+            .range(ObjectKey::start_of_others(namespace)..)
             .take_while(move |(key, _)| key.is_other() && key.namespace() == namespace)
             .map(|(key, entry)| (key, entry.any()));
         with_struct.chain(without_struct)

@@ -111,7 +111,7 @@ impl Cache {
         self.cluster_id
     }
 
-    /// An object of any kind.
+    /// An object of any [`Kind`].
     pub fn object(&self, key: &ObjectKey) -> Option<&Object> {
         self.entries.get(key)?.object()
     }
@@ -128,7 +128,7 @@ impl Cache {
 
     /// All objects of a kind with their keys, including those that cannot be parsed.
     pub fn keys(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Object)> {
-        self.structs_from(ObjectKey::below_all(kind))
+        self.structs_from(ObjectKey::start_of_kind(kind))
     }
 
     /// The objects from a key on, up to the end of that key's kind.

@@ -129,7 +129,7 @@ impl<M: ReflectorCache> Reflector<M> {
         matches!(self.state, State::Watching)
     }
 
-    /// How often everything had to be listed again.
+    /// How many times everything had to be listed again.
     pub fn relists(&self) -> u64 {
         self.relists
     }

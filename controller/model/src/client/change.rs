@@ -15,7 +15,7 @@ use crate::json::Json;
 use crate::keys::ObjectKey;
 use crate::kv::{Guard, Revision, Txn};
 use crate::limits::NAME_BEGIN_CHARS_MAX;
-use crate::rules::resources::{self, Resource as Served};
+use crate::rules::resources::{self, Resource as ApiResource};
 use crate::rules::{self, delete, write};
 use crate::types::meta::ObjectMeta;
 use crate::types::node::{Namespace, Node};
@@ -67,7 +67,7 @@ pub trait Rules: Resource + Defaults + Validate {
         delete::mark(Self::KIND.name(), &mut object, &json!({"gracePeriodSeconds": grace}), now)
             .expect("only a propagation policy can be invalid");
         *self = Self::deserialize(&object).expect("the marks of a deletion have the right types");
-        write::is_held(&served::<Self>(), &object)
+        write::is_held(&api_resource::<Self>(), &object)
     }
 
     /// The name of [`Rules::begin_deletion`] in version 0.1.0.
@@ -141,7 +141,7 @@ impl Rules for Node {
 }
 
 /// Looks up the API resource for the kind of `T`.
-fn served<T: Resource>() -> Arc<Served> {
+fn api_resource<T: Resource>() -> Arc<ApiResource> {
     resources::named(&T::KIND.qualified())
 }
 
@@ -152,7 +152,7 @@ fn stored_json<T: Resource>(old: &Stored<T>) -> write::Stored {
 
 /// The typed client's additional validation: rejects a node name, and a priority class that is not built in. Values
 /// that are unchanged from the old object are allowed.
-fn typed_rules(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+fn check_typed_client_rules(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let is_newly_set = |path: &str| {
         let value = new.text(path);
         !value.is_empty() && old.is_none_or(|old| old.text(path) != value)
@@ -255,10 +255,11 @@ fn build_creation<T: Rules>(
     }
     object.clear_status();
 
-    let resource = served::<T>();
+    let resource = api_resource::<T>();
     let mut json = to_json(&object);
     rules::complete(&resource, &mut json);
-    let change = write::create(&resource, &mut json, &uid, now, namespace.map(write::Namespace::of), &typed_rules)?;
+    let change =
+        write::create(&resource, &mut json, &uid, now, namespace.map(write::Namespace::of), &check_typed_client_rules)?;
 
     // Unlike Kubernetes, the typed client also counts the generations of nodes and namespaces.
     json.set("metadata.generation", 1);
@@ -295,7 +296,7 @@ impl UpdateScope {
 ///
 /// Fails if the new object is invalid.
 pub fn update<T: Rules>(old: &Stored<T>, new: T, scope: UpdateScope) -> Result<Option<Txn>, Status> {
-    let resource = served::<T>();
+    let resource = api_resource::<T>();
     let mut old = stored_json(old);
     let mut new = to_json(&new);
 
@@ -316,7 +317,7 @@ pub fn update<T: Rules>(old: &Stored<T>, new: T, scope: UpdateScope) -> Result<O
         }
     };
 
-    match write::update(&resource, subresource, &old, &mut new, &typed_rules)? {
+    match write::update(&resource, subresource, &old, &mut new, &check_typed_client_rules)? {
         Some(change) => Ok(Some(change.txn(&resource, new)?)),
         None => Ok(None),
     }
@@ -355,7 +356,7 @@ pub fn delete<T: Rules>(old: &Stored<T>, how: &Deletion, now: Time) -> Result<Op
         return Err(Status::conflict(&old.key()));
     }
 
-    let resource = served::<T>();
+    let resource = api_resource::<T>();
     let options = json!({"gracePeriodSeconds": how.grace, "orphanDependents": how.orphans.then_some(true)});
     let (new, change) = delete::delete(&resource, &stored_json(old), &options, now)?;
     match change {

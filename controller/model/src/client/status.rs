@@ -31,13 +31,13 @@ pub struct Status {
 }
 
 /// A kind with its group, as in messages about one object: `Deployment.apps`.
-fn grouped(kind: Kind) -> String {
+fn kind_with_group(kind: Kind) -> String {
     let group = if kind.api_version() == "v1" { "" } else { ".apps" };
     format!("{}{group}", kind.name())
 }
 
 /// Formats an object's resource and name for an error message: `deployments.apps "web"`.
-fn described(key: &ObjectKey) -> String {
+fn resource_and_name(key: &ObjectKey) -> String {
     format!("{} {:?}", key.kind.qualified(), key.name())
 }
 
@@ -48,17 +48,17 @@ impl Status {
 
     /// The object does not exist.
     pub fn not_found(key: &ObjectKey) -> Self {
-        Self::new(404, "NotFound", format!("{} not found", described(key)))
+        Self::new(404, "NotFound", format!("{} not found", resource_and_name(key)))
     }
 
     /// An object of this name exists already.
     pub fn already_exists(key: &ObjectKey) -> Self {
-        Self::new(409, "AlreadyExists", format!("{} already exists", described(key)))
+        Self::new(409, "AlreadyExists", format!("{} already exists", resource_and_name(key)))
     }
 
     /// The object changed since it was read.
     pub fn conflict(key: &ObjectKey) -> Self {
-        let object = described(key);
+        let object = resource_and_name(key);
         let why = "the object has been modified; please apply your changes to the latest version and try again";
         Self::new(409, "Conflict", format!("Operation cannot be fulfilled on {object}: {why}"))
     }
@@ -67,7 +67,7 @@ impl Status {
     pub fn terminating(key: &ObjectKey) -> Self {
         let namespace = key.namespace();
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
-        Self::new(403, "Forbidden", format!("{} is forbidden: {why}", described(key)))
+        Self::new(403, "Forbidden", format!("{} is forbidden: {why}", resource_and_name(key)))
     }
 
     /// The object has invalid fields. `errors` is not empty.
@@ -83,7 +83,7 @@ impl Status {
             [only] => only.clone(),
             several => format!("[{}]", several.join(", ")),
         };
-        Self::new(422, "Invalid", format!("{} {:?} is invalid: {summary}", grouped(key.kind), key.name()))
+        Self::new(422, "Invalid", format!("{} {:?} is invalid: {summary}", kind_with_group(key.kind), key.name()))
     }
 
     /// The request's object cannot be parsed.
@@ -94,7 +94,7 @@ impl Status {
 
     /// The stored object cannot be parsed. It can only be deleted.
     pub fn corrupt(key: &ObjectKey, why: &str) -> Self {
-        let object = described(key);
+        let object = resource_and_name(key);
         Self::new(500, "StorageReadError", format!("{object} cannot be read from {key}, only deleted: {why}"))
     }
 

@@ -2,7 +2,7 @@
 
 use super::defaults::PRIORITY_CLASSES;
 use super::status::FieldError;
-use crate::rules::validate::{Name, validate, validate_changes, validate_metadata, without};
+use crate::rules::validate::{Name, subtract_errors, validate, validate_changes, validate_metadata};
 use crate::rules::{self, resources};
 use crate::types::meta::ObjectMeta;
 use crate::types::node::{Namespace, Node};
@@ -23,7 +23,7 @@ pub trait Validate: Resource {
     fn check_update(&self, old: &Self) -> Vec<FieldError> {
         let mut errors = self.check();
         if !errors.is_empty() {
-            errors = without(errors, &old.check());
+            errors = subtract_errors(errors, &old.check());
         }
         check_metadata_changes(self.meta(), old.meta(), &mut errors);
         self.check_kept(old, &mut errors);
@@ -53,11 +53,11 @@ fn check_metadata_changes(new: &ObjectMeta, old: &ObjectMeta, errors: &mut Vec<F
     let old = json!({"metadata": old});
     let with_change = validate_metadata(Name::Subdomain, &new, Some(&old));
     let without_change = validate_metadata(Name::Subdomain, &new, Some(&new));
-    errors.extend(without(with_change, &without_change));
+    errors.extend(subtract_errors(with_change, &without_change));
 }
 
 /// The object as JSON with its defaults, which the rules expect.
-fn completed(resource: &resources::Resource, typed: &impl Resource) -> Value {
+fn json_with_defaults(resource: &resources::Resource, typed: &impl Resource) -> Value {
     let mut object = json!(typed);
     rules::complete(resource, &mut object);
     object
@@ -88,15 +88,15 @@ macro_rules! validated {
             fn check(&self) -> Vec<FieldError> {
                 let own_rule: fn(&Self) -> Option<FieldError> = $own_rule;
                 let resource = resources::named($resource);
-                let mut errors = validate(&resource, "", &completed(&resource, self), None);
+                let mut errors = validate(&resource, "", &json_with_defaults(&resource, self), None);
                 errors.extend(own_rule(self));
                 errors
             }
 
             fn check_kept(&self, old: &Self, errors: &mut Vec<FieldError>) {
                 let resource = resources::named($resource);
-                let new = completed(&resource, self);
-                let old = completed(&resource, old);
+                let new = json_with_defaults(&resource, self);
+                let old = json_with_defaults(&resource, old);
                 errors.extend(validate_changes(&resource.kind, &new, &old));
             }
         }

@@ -50,12 +50,12 @@ impl Etcd {
     ///
     /// Fails with [`Error::Compacted`] if that history was dropped before.
     pub async fn compact(&self, revision: Revision) -> Result<(), Error> {
-        self.client.compact(revision).await.map(drop).map_err(failed)
+        self.client.compact(revision).await.map(drop).map_err(convert_error)
     }
 }
 
 /// Converts the error of a read.
-fn failed(error: mechi_client::Error) -> Error {
+fn convert_error(error: mechi_client::Error) -> Error {
     match error {
         mechi_client::Error::WatchCompacted { compact_revision } => Error::Compacted(compact_revision),
         mechi_client::Error::ListCompacted { revision } => Error::Compacted(revision),
@@ -77,10 +77,10 @@ fn failed(error: mechi_client::Error) -> Error {
 }
 
 /// Converts the error of a write: its outcome is unknown unless the client knows that it was not applied.
-fn write_failed(error: mechi_client::Error) -> Error {
+fn convert_write_error(error: mechi_client::Error) -> Error {
     match error.outcome() {
         mechi_client::Outcome::Unknown => Error::Unknown(error.to_string()),
-        mechi_client::Outcome::NotApplied => failed(error),
+        mechi_client::Outcome::NotApplied => convert_error(error),
     }
 }
 
@@ -135,7 +135,7 @@ impl Kv for Etcd {
     async fn range(&self, range: Range) -> Result<Page, Error> {
         let keys = Keys { key: range.key, end: range.end };
         let get = Get::keys(keys).limit(range.limit as i64).revision(range.revision);
-        let answer = self.client.get_with(get).await.map_err(failed)?;
+        let answer = self.client.get_with(get).await.map_err(convert_error)?;
         let header = answer.header.unwrap_or_default();
         Ok(Page {
             items: answer.kvs.into_iter().map(key_value).collect(),
@@ -148,12 +148,12 @@ impl Kv for Etcd {
     async fn count(&self, range: Range) -> Result<usize, Error> {
         let keys = Keys { key: range.key, end: range.end };
         let get = Get::keys(keys).revision(range.revision).count_only();
-        let answer = self.client.get_with(get).await.map_err(failed)?;
+        let answer = self.client.get_with(get).await.map_err(convert_error)?;
         Ok(answer.count.try_into().unwrap_or_default())
     }
 
     async fn txn(&self, txn: &Txn) -> Result<Outcome, Error> {
-        let answer = self.client.txn(txn_request(txn)).await.map_err(write_failed)?;
+        let answer = self.client.txn(txn_request(txn)).await.map_err(convert_write_error)?;
         let revision = answer.header.map_or(0, |header| header.revision);
         if answer.succeeded {
             return Ok(Outcome::Committed(revision));
@@ -165,22 +165,22 @@ impl Kv for Etcd {
 
     async fn watch(&self, key: Bytes, end: Bytes, from: Revision) -> Result<EtcdWatch, Error> {
         let options = mechi_client::WatchOptions::keys(Keys { key, end }).from_revision(from).progress_notify();
-        let watch = self.client.watch(options.fragment()).await.map_err(failed)?;
+        let watch = self.client.watch(options.fragment()).await.map_err(convert_error)?;
         Ok(EtcdWatch { watch, through: from - 1 })
     }
 
     async fn grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
         let seconds = ttl.as_secs().max(1) as i64;
-        Ok(self.client.lease_grant(seconds, 0).await.map_err(write_failed)?.id)
+        Ok(self.client.lease_grant(seconds, 0).await.map_err(convert_write_error)?.id)
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), Error> {
-        let answer = self.client.lease_keep_alive_once(lease).await.map_err(failed)?;
+        let answer = self.client.lease_keep_alive_once(lease).await.map_err(convert_error)?;
         if answer.ttl > 0 { Ok(()) } else { Err(Error::LeaseNotFound) }
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
-        self.client.lease_revoke(lease).await.map_err(write_failed)?;
+        self.client.lease_revoke(lease).await.map_err(convert_write_error)?;
         Ok(())
     }
 }
@@ -190,7 +190,7 @@ impl Watch for EtcdWatch {
         let Some(batch) = self.watch.next().await else {
             return Err(Error::Unavailable("the watch is over".to_owned()));
         };
-        let batch = batch.map_err(failed)?;
+        let batch = batch.map_err(convert_error)?;
 
         // Ignore responses to progress requests, which have watch id -1. Before etcd 3.5.8, they could report a
         // revision whose events had not been sent yet.

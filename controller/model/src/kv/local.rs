@@ -73,7 +73,7 @@ impl Local {
     }
 
     /// Expires the leases that are due, and then serves a request. `act` also receives the time in milliseconds.
-    fn at_now<T>(&self, act: impl FnOnce(&mut Memory, u64) -> T) -> T {
+    fn serve_request<T>(&self, act: impl FnOnce(&mut Memory, u64) -> T) -> T {
         let now_ms = self.inner.created.elapsed().as_millis() as u64;
         self.with(|store| {
             store.expire(now_ms);
@@ -86,11 +86,11 @@ impl Kv for Local {
     type Watch = LocalWatch;
 
     async fn range(&self, range: Range) -> Result<Page, Error> {
-        self.at_now(|store, _| store.range(&range))
+        self.serve_request(|store, _| store.range(&range))
     }
 
     async fn txn(&self, txn: &Txn) -> Result<Outcome, Error> {
-        self.at_now(|store, _| store.txn(txn))
+        self.serve_request(|store, _| store.txn(txn))
     }
 
     async fn watch(&self, key: Bytes, end: Bytes, from: Revision) -> Result<LocalWatch, Error> {
@@ -99,15 +99,15 @@ impl Kv for Local {
     }
 
     async fn grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        Ok(self.at_now(|store, now_ms| store.grant(ttl.as_millis() as u64, now_ms)))
+        Ok(self.serve_request(|store, now_ms| store.grant(ttl.as_millis() as u64, now_ms)))
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<(), Error> {
-        self.at_now(|store, now_ms| store.keep_alive(lease, now_ms))
+        self.serve_request(|store, now_ms| store.keep_alive(lease, now_ms))
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
-        self.at_now(|store, _| store.revoke(lease))
+        self.serve_request(|store, _| store.revoke(lease))
     }
 }
 

@@ -54,7 +54,7 @@ struct Version {
 #[derive(Clone, Debug)]
 struct Lease {
     ttl_ms: u64,
-    ends_ms: u64,
+    expires_at_ms: u64,
     keys: BTreeSet<Bytes>,
 }
 
@@ -255,7 +255,7 @@ impl Memory {
     pub fn grant(&mut self, ttl_ms: u64, now_ms: u64) -> LeaseId {
         let id = self.next_lease;
         self.next_lease += 1;
-        self.leases.insert(id, Lease { ttl_ms, ends_ms: now_ms + ttl_ms, keys: BTreeSet::new() });
+        self.leases.insert(id, Lease { ttl_ms, expires_at_ms: now_ms + ttl_ms, keys: BTreeSet::new() });
         id
     }
 
@@ -266,7 +266,7 @@ impl Memory {
     /// Fails with [`Error::LeaseNotFound`] if the lease has expired or was revoked.
     pub fn keep_alive(&mut self, id: LeaseId, now_ms: u64) -> Result<(), Error> {
         let lease = self.leases.get_mut(&id).ok_or(Error::LeaseNotFound)?;
-        lease.ends_ms = now_ms + lease.ttl_ms;
+        lease.expires_at_ms = now_ms + lease.ttl_ms;
         Ok(())
     }
 
@@ -284,7 +284,7 @@ impl Memory {
 
     /// Revokes the leases that have expired.
     pub fn expire(&mut self, now_ms: u64) {
-        let expired = self.leases.iter().filter(|(_, lease)| lease.ends_ms <= now_ms);
+        let expired = self.leases.iter().filter(|(_, lease)| lease.expires_at_ms <= now_ms);
         let expired_ids: Vec<LeaseId> = expired.map(|(id, _)| *id).collect();
         for id in expired_ids {
             self.revoke(id).expect("the id was taken from the leases");
@@ -293,7 +293,7 @@ impl Memory {
 
     /// When the next lease expires, unless it is renewed.
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.leases.values().map(|lease| lease.ends_ms).min()
+        self.leases.values().map(|lease| lease.expires_at_ms).min()
     }
 }
 

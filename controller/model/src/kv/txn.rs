@@ -58,7 +58,7 @@ pub struct Txn {
 }
 
 /// The size of a guard or a write in a request, without its key and value.
-const WRAPPING_BYTES: usize = 32;
+const OVERHEAD_BYTES: usize = 32;
 
 impl Txn {
     /// An empty transaction.
@@ -75,7 +75,7 @@ impl Txn {
     pub fn guard(mut self, guard: Guard) -> Self {
         if !self.guards.contains(&guard) {
             // The key is sent twice: in the comparison, and in the read that reports its state if a guard fails.
-            self.bytes += guard.key().len() * 2 + WRAPPING_BYTES;
+            self.bytes += guard.key().len() * 2 + OVERHEAD_BYTES;
             self.guards.push(guard);
         }
         self
@@ -104,7 +104,7 @@ impl Txn {
     pub fn write(mut self, write: Write) -> Self {
         assert!(self.writes.iter().all(|other| other.key() != write.key()), "{:?} is written twice", write.key());
 
-        self.bytes += write.key().len() + WRAPPING_BYTES;
+        self.bytes += write.key().len() + OVERHEAD_BYTES;
         if let Write::Put { value, .. } = &write {
             self.bytes += value.len();
         }

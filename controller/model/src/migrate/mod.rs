@@ -48,24 +48,24 @@ pub struct Report {
 /// The component whose election fences the writes of a migration.
 const FENCING_COMPONENT: &str = COMPONENTS[0];
 
-/// Migrates a store's data. Calls `tell` with a progress message for each object.
+/// Migrates a store's data. Calls `on_progress` with a progress message for each object.
 ///
 /// # Errors
 ///
 /// Fails with [`Refusal::Newer`], with [`Refusal::Leads`] while a replica leads, or with an error of the store. The
 /// next migration continues where this one has stopped.
-pub async fn run<K: Kv>(kv: &K, mode: Mode, tell: &mut impl FnMut(String)) -> Result<Report, Refusal> {
+pub async fn run<K: Kv>(kv: &K, mode: Mode, on_progress: &mut impl FnMut(String)) -> Result<Report, Refusal> {
     if let Some(marker) = get(kv, FORMAT).await? {
         format::check_marker(&marker.value)?;
     }
     if mode == Mode::DryRun {
-        return dry_run(kv, tell).await;
+        return dry_run(kv, on_progress).await;
     }
 
     let token = take_elections(kv).await?;
     let mut migration = Migration { kv, token, report: Report::default() };
     if mode == Mode::Move {
-        migration.move_objects(tell).await?;
+        migration.move_objects(on_progress).await?;
         migration.move_brakes().await?;
         migration.delete_allocation_keys().await?;
     }
@@ -73,14 +73,14 @@ pub async fn run<K: Kv>(kv: &K, mode: Mode, tell: &mut impl FnMut(String)) -> Re
     Ok(migration.report)
 }
 
-async fn dry_run<K: Kv>(kv: &K, tell: &mut impl FnMut(String)) -> Result<Report, Refusal> {
+async fn dry_run<K: Kv>(kv: &K, on_progress: &mut impl FnMut(String)) -> Result<Report, Refusal> {
     let old = first_format::read(kv).await?;
     let foreign = old.foreign_count;
     let mut left = old.unreadable.clone();
 
     let moves = plan(old, read_migrated(kv).await?, &mut left);
     for Move { from, to, uid, .. } in &moves {
-        tell(format!("would move {from} to {to}, uid {uid}"));
+        on_progress(format!("would move {from} to {to}, uid {uid}"));
     }
     Ok(Report { moved: moves.len(), foreign, left })
 }
@@ -125,7 +125,7 @@ impl<K: Kv> Migration<'_, K> {
     }
 
     /// Moves objects in rounds until none are left, because agents and clients of older versions may still write.
-    async fn move_objects(&mut self, tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
+    async fn move_objects(&mut self, on_progress: &mut impl FnMut(String)) -> Result<(), Refusal> {
         for _ in 0..MIGRATE_ROUNDS_MAX {
             let old = match first_format::read(self.kv).await {
                 Ok(old) => old,
@@ -143,13 +143,13 @@ impl<K: Kv> Migration<'_, K> {
                 return Ok(());
             }
 
-            self.execute(&moves, tell).await?;
+            self.execute(&moves, on_progress).await?;
         }
         Err(Error::Unavailable("objects of the older version change faster than they are moved".to_owned()).into())
     }
 
     /// Executes moves in batches. A refused batch is halved, down to the object that caused the refusal.
-    async fn execute(&mut self, moves: &[Move], tell: &mut impl FnMut(String)) -> Result<(), Refusal> {
+    async fn execute(&mut self, moves: &[Move], on_progress: &mut impl FnMut(String)) -> Result<(), Refusal> {
         // The next batch is on top of this stack.
         let mut batches: Vec<&[Move]> = moves.chunks(MIGRATE_BATCH_MAX).rev().collect();
         while let Some(batch) = batches.pop() {
@@ -165,7 +165,7 @@ impl<K: Kv> Migration<'_, K> {
                 Ok(Outcome::Committed(_)) => {
                     self.report.moved += batch.len();
                     for Move { from, to, uid, .. } in batch {
-                        tell(format!("moved {from} to {to}, uid {uid}"));
+                        on_progress(format!("moved {from} to {to}, uid {uid}"));
                     }
                 }
                 Ok(Outcome::Refused { seen, .. }) if seen.first().is_some_and(|state| !fence.holds(state)) => {

@@ -30,8 +30,8 @@ pub(super) struct Migrated {
 }
 
 /// Plans a move for each object. If an object's new key is already in use, the object is not moved, and is recorded in
-/// `left` with the reason.
-pub(super) fn plan(mut old: OldData, migrated: Migrated, left: &mut BTreeMap<String, String>) -> Vec<Move> {
+/// `skipped` with the reason.
+pub(super) fn plan(mut old: OldData, migrated: Migrated, skipped: &mut BTreeMap<String, String>) -> Vec<Move> {
     let mut references = migrated.references;
     for object in &old.objects {
         add_references(&mut references, object.key.namespace(), &object.fields);
@@ -42,7 +42,7 @@ pub(super) fn plan(mut old: OldData, migrated: Migrated, left: &mut BTreeMap<Str
         let from = String::from_utf8_lossy(&object.item.key).into_owned();
         let to = object.key.clone();
         if migrated.keys.contains(&to) {
-            left.insert(from, format!("there is another object at {to}"));
+            skipped.insert(from, format!("there is another object at {to}"));
             continue;
         }
 

@@ -271,6 +271,7 @@ fn traffic(spec: &mut Value) {
     }
 }
 
+/// A service's `targetPort`, a number or a name, defaults to its `port`.
 fn target_port(port: &mut Value) {
     if port.int("targetPort") == 0 && port.text("targetPort").is_empty() {
         port.set("targetPort", port.int("port"));
@@ -296,6 +297,7 @@ fn node(node: &mut Value) {
     }
 }
 
+/// Sets the type of a StatefulSet's claim templates.
 fn claim_kinds(templates: &mut Value) {
     for claim in templates.as_items_mut() {
         claim.set("apiVersion", "v1");
@@ -323,6 +325,7 @@ fn role_group(binding: &mut Value) {
     }
 }
 
+/// Derives a CRD's optional names from its kind.
 fn custom_names(names: &mut Value) {
     names.fill("singular", names.text("kind").to_lowercase());
     names.fill("listKind", format!("{}List", names.text("kind")));

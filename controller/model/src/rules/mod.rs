@@ -1,5 +1,5 @@
 //! The rules for objects of every kind, as pure functions of JSON. The API server, the typed client and the controllers
-//! all write through them, so an object obeys the same rules whoever writes it.
+//! all write through them, so the rules do not depend on the writer.
 //!
 //! A write passes these steps:
 //!

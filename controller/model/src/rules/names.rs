@@ -10,21 +10,21 @@ pub(super) const WORD_MAX: usize = 63;
 /// Bytes of an RFC 1123 subdomain.
 pub(super) const SUBDOMAIN_MAX: usize = 253;
 
-const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must \
-    start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is \
+const LABEL_ERROR: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and \
+    must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is \
     '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
 
-const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or \
-    '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is \
+const SUBDOMAIN_ERROR: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' \
+    or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is \
     '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 
-const QUALIFIED: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end \
-    with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is \
+const QUALIFIED_ERROR: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and \
+    end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is \
     '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
 
-const VALUE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', \
-    and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used \
-    for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
+const VALUE_ERROR: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or \
+    '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex \
+    used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
 /// Whether a text consists of alphanumeric bytes and `punctuation`, and begins and ends with an alphanumeric byte.
 fn is_word(text: &str, is_alphanumeric: fn(&u8) -> bool, punctuation: &[u8]) -> bool {
@@ -53,7 +53,7 @@ pub fn label(path: &str, name: &str, errors: &mut Vec<FieldError>) {
         errors.push(invalid(path, name, &format!("must be no more than {WORD_MAX} bytes")));
     }
     if !is_dns_label(name) {
-        errors.push(invalid(path, name, LABEL));
+        errors.push(invalid(path, name, LABEL_ERROR));
     }
 }
 
@@ -63,7 +63,7 @@ pub fn subdomain(path: &str, name: &str, errors: &mut Vec<FieldError>) {
         errors.push(invalid(path, name, &format!("must be no more than {SUBDOMAIN_MAX} bytes")));
     }
     if !name.split('.').all(is_dns_label) {
-        errors.push(invalid(path, name, SUBDOMAIN));
+        errors.push(invalid(path, name, SUBDOMAIN_ERROR));
     }
 }
 
@@ -73,7 +73,7 @@ pub fn qualified(path: &str, name: &str, errors: &mut Vec<FieldError>) {
     if let Some((prefix, rest)) = name.split_once('/') {
         word = rest;
         if !passes(prefix, subdomain) {
-            errors.push(invalid(path, name, &format!("prefix part {SUBDOMAIN}")));
+            errors.push(invalid(path, name, &format!("prefix part {SUBDOMAIN_ERROR}")));
         }
     }
 
@@ -81,7 +81,7 @@ pub fn qualified(path: &str, name: &str, errors: &mut Vec<FieldError>) {
         errors.push(invalid(path, name, &format!("name part must be no more than {WORD_MAX} bytes")));
     }
     if !is_label_word(word) {
-        errors.push(invalid(path, name, QUALIFIED));
+        errors.push(invalid(path, name, QUALIFIED_ERROR));
     }
 }
 
@@ -91,7 +91,7 @@ pub fn value(path: &str, value: &str, errors: &mut Vec<FieldError>) {
         errors.push(invalid(path, value, &format!("must be no more than {WORD_MAX} bytes")));
     }
     if !value.is_empty() && !is_label_word(value) {
-        errors.push(invalid(path, value, VALUE));
+        errors.push(invalid(path, value, VALUE_ERROR));
     }
 }
 

@@ -183,7 +183,7 @@ pub fn warnings_about_existing(namespace: &Value, pods: &[Value]) -> Vec<String>
 
     let mut warnings = Vec::new();
     for (violations, names) in &names_by_violations {
-        warnings.push(format!("{}: {violations}", name_group(names)));
+        warnings.push(format!("{}: {violations}", describe_group(names)));
     }
     warnings.sort();
 
@@ -195,7 +195,7 @@ pub fn warnings_about_existing(namespace: &Value, pods: &[Value]) -> Vec<String>
 }
 
 /// Names the first of a group of pods, and counts the others.
-fn name_group(names: &[&str]) -> String {
+fn describe_group(names: &[&str]) -> String {
     let first = names.iter().min().expect("a group begins with a pod");
     match names.len() - 1 {
         0 => (*first).to_owned(),
@@ -234,7 +234,7 @@ fn any_container_lacks(spec: &Value, setting: &str) -> bool {
 }
 
 /// Whether the pod has a user namespace, in which root is not the host's root.
-fn has_own_users(spec: &Value) -> bool {
+fn has_user_namespace(spec: &Value) -> bool {
     spec["hostUsers"] == false
 }
 
@@ -272,7 +272,7 @@ fn is_privileged(spec: &Value) -> bool {
 }
 
 fn unmasks_proc_for_host_users(spec: &Value) -> bool {
-    !has_own_users(spec) && all_contexts(spec).any(|context| context["procMount"] == "Unmasked")
+    !has_user_namespace(spec) && all_contexts(spec).any(|context| context["procMount"] == "Unmasked")
 }
 
 fn sets_selinux_label(spec: &Value) -> bool {
@@ -318,11 +318,11 @@ fn has_restricted_volume(spec: &Value) -> bool {
 
 fn may_run_as_root(spec: &Value) -> bool {
     let allows_root = all_contexts(spec).any(|context| context["runAsNonRoot"] == false);
-    !has_own_users(spec) && (allows_root || any_container_lacks(spec, "runAsNonRoot"))
+    !has_user_namespace(spec) && (allows_root || any_container_lacks(spec, "runAsNonRoot"))
 }
 
 fn runs_as_root(spec: &Value) -> bool {
-    !has_own_users(spec) && all_contexts(spec).any(|context| context["runAsUser"] == 0)
+    !has_user_namespace(spec) && all_contexts(spec).any(|context| context["runAsUser"] == 0)
 }
 
 fn lacks_seccomp(spec: &Value) -> bool {

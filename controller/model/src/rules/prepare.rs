@@ -21,7 +21,7 @@ pub fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
     match (kind, old) {
         ("Pod", None) => {
             admit_pod(new);
-            select_by_label_keys(new);
+            expand_label_keys(new);
             complete_pod(new);
         }
         ("Pod", Some(old)) => {
@@ -35,16 +35,16 @@ pub fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
         ("PersistentVolume", None) => add_once(new, FINALIZERS, VOLUME_PROTECTION),
         ("PersistentVolumeClaim", None) => {
             add_once(new, FINALIZERS, CLAIM_PROTECTION);
-            match_data_sources(new, &Value::Null);
+            sync_data_sources(new, &Value::Null);
         }
-        ("PersistentVolumeClaim", Some(old)) => match_data_sources(new, old),
+        ("PersistentVolumeClaim", Some(old)) => sync_data_sources(new, old),
         ("Job", _) => {
             if old.is_none() && !new.is("spec.manualSelector") {
-                select_own_pods(new);
+                generate_job_selector(new);
             }
             new.fill("metadata.labels", new.at("spec.template.metadata.labels").clone());
         }
-        ("DaemonSet", _) => count_templates(new, old),
+        ("DaemonSet", _) => update_template_generation(new, old),
         ("Service", Some(old)) => drop_fields_of_old_type(new, old),
         ("ServiceAccount", _) => keep_only_secret_names(new),
         ("Secret", _) => encode_string_data(new),
@@ -77,7 +77,7 @@ fn encode_string_data(secret: &mut Value) {
 }
 
 /// Gives a job a selector that only its own pods match.
-fn select_own_pods(job: &mut Value) {
+fn generate_job_selector(job: &mut Value) {
     let uid = job.at("metadata.uid").clone();
     let name = job.at("metadata.name").clone();
 
@@ -96,7 +96,7 @@ fn fill_label(object: &mut Value, map_path: &str, name: &str, value: &Value) {
 }
 
 /// Updates the annotation that counts the changes to a DaemonSet's template.
-fn count_templates(new: &mut Value, old: Option<&Value>) {
+fn update_template_generation(new: &mut Value, old: Option<&Value>) {
     const ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
     let annotations = old.unwrap_or(new).at("metadata.annotations");
@@ -108,7 +108,7 @@ fn count_templates(new: &mut Value, old: Option<&Value>) {
 }
 
 /// Keeps a claim's `dataSource` and its newer equivalent `dataSourceRef` in sync. `old` is null for a new claim.
-fn match_data_sources(claim: &mut Value, old: &Value) {
+fn sync_data_sources(claim: &mut Value, old: &Value) {
     const OLDER_FORM: &str = "spec.dataSource";
     const NEWER_FORM: &str = "spec.dataSourceRef";
 
@@ -181,7 +181,7 @@ pub fn admit_pod(pod: &mut Value) {
 
 /// Expands `matchLabelKeys` and `mismatchLabelKeys` in a pod's affinity terms and spread constraints: each key is added
 /// to the term's label selector, with the value of the pod's own label.
-fn select_by_label_keys(pod: &mut Value) {
+fn expand_label_keys(pod: &mut Value) {
     if !pod.has("spec.affinity") && !pod.has("spec.topologySpreadConstraints") {
         return;
     }

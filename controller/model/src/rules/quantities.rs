@@ -16,6 +16,7 @@ pub fn parse(amount: &Value) -> Option<Quantity> {
 ///
 /// Containers start in their order. An init container ends before the next one starts, unless it is a sidecar.
 pub(super) fn requested_by_containers(spec: &Value, resource: &str) -> Option<Quantity> {
+    /// 1Ki in thousandths.
     const KIBI_MILLI: i64 = 1_024_000;
 
     let mut running_milli = 0_i64;

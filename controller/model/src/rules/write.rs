@@ -138,7 +138,7 @@ pub fn create(
     uid: &str,
     now: Time,
     namespace: Option<Namespace>,
-    more: MoreRules<'_>,
+    extra_rules: MoreRules<'_>,
 ) -> Result<Change> {
     for path in SERVER_METADATA {
         object.set(path, Value::Null);
@@ -155,7 +155,7 @@ pub fn create(
         .guard(Guard::Absent { key: key.clone().into() });
 
     prepare(resource.builtin_kind(), object, None);
-    check(resource, "", object, None, more)?;
+    check(resource, "", object, None, extra_rules)?;
 
     if resource.builtin_kind() == "Node" {
         txn = change_allocation(txn, object.name());
@@ -205,7 +205,7 @@ pub fn update(
     subresource: &str,
     old: &Stored,
     new: &mut Value,
-    more: MoreRules<'_>,
+    extra_rules: MoreRules<'_>,
 ) -> Result<Option<Change>> {
     for path in SERVER_METADATA {
         new.copy(path, &old.object);
@@ -217,7 +217,7 @@ pub fn update(
         new.set("metadata.generation", old.object.int("metadata.generation") + 1);
     }
 
-    check(resource, subresource, new, Some(&old.object), more)?;
+    check(resource, subresource, new, Some(&old.object), extra_rules)?;
 
     let mut change = Change::of(resource, old, new);
     if !old.object.has("spec.nodeName")
@@ -231,9 +231,15 @@ pub fn update(
 }
 
 /// Validates an object by the built-in rules and by the caller's.
-fn check(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value>, more: MoreRules<'_>) -> Result<()> {
+fn check(
+    resource: &Resource,
+    subresource: &str,
+    new: &Value,
+    old: Option<&Value>,
+    extra_rules: MoreRules<'_>,
+) -> Result<()> {
     let mut errors = validate(resource, subresource, new, old);
-    errors.extend(more(new, old));
+    errors.extend(extra_rules(new, old));
     errors.truncate(FIELD_ERRORS_MAX);
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(resource, new.name(), &errors)) }
 }

@@ -28,8 +28,8 @@ pub struct Time(pub i64);
 #[error("parsing time \"{0}\" as \"2006-01-02T15:04:05Z07:00\": cannot parse it")]
 pub struct Malformed(String);
 
-/// The times that RFC 3339 can write: the years 0 to 9999.
-const WRITABLE_SECONDS: RangeInclusive<i64> = -62_167_219_200..=253_402_300_799;
+/// The times that RFC 3339 can represent: the years 0 to 9999.
+const REPRESENTABLE_SECONDS: RangeInclusive<i64> = -62_167_219_200..=253_402_300_799;
 
 pub(crate) const DAY_SECONDS: i64 = 86_400;
 
@@ -84,7 +84,7 @@ impl std::str::FromStr for Time {
 
     fn from_str(text: &str) -> Result<Self, Malformed> {
         match parse_timestamp(text) {
-            Some(seconds) if WRITABLE_SECONDS.contains(&seconds) => Ok(Self(seconds)),
+            Some(seconds) if REPRESENTABLE_SECONDS.contains(&seconds) => Ok(Self(seconds)),
             _ => Err(Malformed(text.to_owned())),
         }
     }
@@ -144,7 +144,7 @@ fn parse_number(text: &str, digit_count: usize, range: RangeInclusive<i64>) -> O
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.0.clamp(*WRITABLE_SECONDS.start(), *WRITABLE_SECONDS.end());
+        let seconds = self.0.clamp(*REPRESENTABLE_SECONDS.start(), *REPRESENTABLE_SECONDS.end());
         let Date { year, month, day } = Date::from_days(seconds.div_euclid(DAY_SECONDS));
 
         let second_of_day = seconds.rem_euclid(DAY_SECONDS);

@@ -34,22 +34,22 @@ pub fn schema(name: &str) -> Schema<'static> {
 
 /// The schema of a message, such as `apps/v1.Deployment`.
 pub fn message(name: &str) -> Option<&'static Value> {
-    Some(SCHEMAS.get(name)?.get_or_init(|| of_type(name)))
+    Some(SCHEMAS.get(name)?.get_or_init(|| type_schema(name)))
 }
 
-fn of_type(name: &str) -> Value {
+fn type_schema(name: &str) -> Value {
     let mut schema = match name {
         "Time" | "MicroTime" => json!({"type": "string", "format": "date-time"}),
         "Quantity" => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
         "IntOrString" => json!({"oneOf": [{"type": "integer"}, {"type": "string"}], "format": "int-or-string"}),
         "FieldsV1" | "RawExtension" => json!({"type": "object", PRESERVE: true}),
-        _ => of_message(Message::named(name).expect("the other names are those of messages")),
+        _ => message_schema(Message::named(name).expect("the other names are those of messages")),
     };
     schema.set(GO_TYPE, name.rsplit('.').next());
     schema
 }
 
-fn of_message(message: Message) -> Value {
+fn message_schema(message: Message) -> Value {
     let mut schema = json!({"type": "object", "properties": {}});
     if message.is_atomic() {
         schema.set("x-kubernetes-map-type", "atomic");
@@ -71,15 +71,15 @@ fn add_fields(message: Message, schema: &mut Value) {
             continue;
         }
 
-        schema["properties"][field.name] = of_field(&field);
+        schema["properties"][field.name] = field_schema(&field);
         if field.attribute("required").is_some() {
             schema.push("required", field.name);
         }
     }
 }
 
-fn of_field(field: &Field) -> Value {
-    let element = of_element(field);
+fn field_schema(field: &Field) -> Value {
+    let element = element_schema(field);
     let go_zero = match field.form {
         Form::Optional => None,
         Form::List | Form::Map => Some("omitted"),
@@ -104,7 +104,7 @@ fn of_field(field: &Field) -> Value {
 }
 
 /// The schema of a field's value, or of each value if the field is a list or a map.
-fn of_element(field: &Field) -> Value {
+fn element_schema(field: &Field) -> Value {
     let mut schema = match field.kind {
         "string" => json!({"type": "string"}),
         "bytes" => json!({"type": "string", "format": "byte"}),

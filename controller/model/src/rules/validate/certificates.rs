@@ -46,6 +46,7 @@ fn has_type(conditions: &Value, name: &str) -> bool {
     conditions.as_items().iter().any(|condition| condition["type"] == name)
 }
 
+/// A request cannot be both approved and denied.
 fn one_verdict(conditions: &Place<'_>) {
     let has_both = has_type(conditions, "Approved") && has_type(conditions, "Denied");
     conditions.must(!has_both, "Approved and Denied conditions are mutually exclusive");

@@ -24,7 +24,7 @@ fn node_update(spec: &Place<'_>) {
 
 /// A namespace's Pod Security labels must specify known levels.
 fn security_levels(labels: &Place<'_>) {
-    for (name, level) in labels.each_own_entry() {
+    for (name, level) in labels.each_map_entry() {
         if let Some("enforce" | "audit" | "warn") = name.strip_prefix("pod-security.kubernetes.io/") {
             let is_known = matches!(level.str(), "privileged" | "baseline" | "restricted");
             level.must(is_known, "must be one of privileged, baseline, restricted");
@@ -39,6 +39,7 @@ fn provisioner(name: &Place<'_>) {
 /// The parameters of a class must have non-empty names, and stay within the limits on their number and total size.
 fn parameters(parameters: &Place<'_>) {
     let has_empty_name = parameters.get("").is_some();
+    // The error shows the empty name, and not the whole map.
     parameters.with_value(&"".into()).must(!has_empty_name, "field can not be empty.");
 
     let count = parameters.as_entries().count();

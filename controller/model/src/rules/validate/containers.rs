@@ -66,6 +66,7 @@ fn one_source(source: &Place<'_>, fields: &[&str]) {
         1 => return,
         _ => "may not have more than one field specified at a time".to_owned(),
     };
+    // The error shows an empty value, and not the whole source.
     source.with_value(&"".into()).invalid(&detail);
 }
 

@@ -56,7 +56,7 @@ fn event(event: &Place<'_>) {
 
 /// The further rules of `events.k8s.io/v1`.
 fn recorded_event(event: &Place<'_>) {
-    if event.report.is_update { only_series_changes(event) } else { new_recorded_event(event) }
+    if event.report.is_update { check_only_series_changes(event) } else { new_recorded_event(event) }
 }
 
 /// A new event must have a known type, and must not set the deprecated fields.
@@ -70,7 +70,7 @@ fn new_recorded_event(event: &Place<'_>) {
     }
 }
 
-fn only_series_changes(event: &Place<'_>) {
+fn check_only_series_changes(event: &Place<'_>) {
     for name in ["reason", "type", "eventTime", "action", "related", "reportingInstance", "reportingController"] {
         event.field(name).immutable();
     }

@@ -113,8 +113,8 @@ fn mode(place: &Place<'_>) {
     place.must((0..=0o777).contains(&place.as_int()), "must be a number between 0 and 0777 (octal), both inclusive");
 }
 
-/// The number in a *share*, which is an integer or a percentage; 0 if it is malformed.
-pub(super) fn share_of(value: &serde_json::Value) -> i64 {
+/// The number in an integer or a percentage, such as 25 for `25%`; 0 if the value is malformed.
+pub(super) fn int_or_percent_number(value: &serde_json::Value) -> i64 {
     value.as_text().strip_suffix('%').and_then(|digits| digits.parse().ok()).unwrap_or(value.as_int())
 }
 
@@ -132,7 +132,7 @@ fn share(place: &Place<'_>) {
 }
 
 fn percent_at_most_100(place: &Place<'_>) {
-    place.must(!place.is_string() || share_of(place) <= 100, "must not be greater than 100%");
+    place.must(!place.is_string() || int_or_percent_number(place) <= 100, "must not be greater than 100%");
 }
 
 fn no_backsteps(place: &Place<'_>) {

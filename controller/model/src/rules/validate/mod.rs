@@ -56,7 +56,7 @@ pub fn validate(resource: &Resource, subresource: &str, new: &Value, old: Option
     }
 
     let old_errors = all_errors(resource, subresource, old, Some(old));
-    without(errors, &old_errors)
+    subtract_errors(errors, &old_errors)
 }
 
 /// Validates only what an update changes.
@@ -65,7 +65,7 @@ pub fn validate_changes(kind: &str, new: &Value, old: &Value) -> Vec<FieldError>
     // errors, which we subtract.
     let with_change = Report::collect(kind, "", new, Some(old), interpreter::check_object);
     let without_change = Report::collect(kind, "", new, Some(new), interpreter::check_object);
-    without(with_change, &without_change)
+    subtract_errors(with_change, &without_change)
 }
 
 /// Validates only the metadata of an object.
@@ -105,7 +105,7 @@ fn only_loses_finalizers(new: &Value, old: &Value) -> bool {
 
 /// Subtracts the `known` errors from `errors`. Each known error cancels at most one equal error. List indexes in paths
 /// are ignored, since an update may move an item.
-pub fn without(errors: Vec<FieldError>, known: &[FieldError]) -> Vec<FieldError> {
+pub fn subtract_errors(errors: Vec<FieldError>, known: &[FieldError]) -> Vec<FieldError> {
     let mut known_counts: HashMap<String, usize> = HashMap::new();
     for error in known {
         *known_counts.entry(text_without_indexes(error)).or_default() += 1;

@@ -112,6 +112,7 @@ fn external_name(place: &Place<'_>) {
     place.check(place.str().strip_suffix('.').unwrap_or(place.str()), names::subdomain);
 }
 
+/// A network, which may have whitespace around it.
 fn padded_cidr(place: &Place<'_>) {
     place.must(parse_cidr(place.str().trim()).is_some(), CIDR);
 }
@@ -123,6 +124,7 @@ fn one_per_family(list: &Place<'_>) {
     list.must(v4_count <= 1 && v6_count <= 1, "may specify no more than one for each IP family");
 }
 
+/// Validates an item of `subsets` in an Endpoints object.
 fn subset(subset: &Place<'_>) {
     if !subset.has("addresses") && !subset.has("notReadyAddresses") {
         subset.required("must specify `addresses` or `notReadyAddresses`");
@@ -249,6 +251,7 @@ fn port_range(range: &Place<'_>) {
     }
 }
 
+/// A peer in a NetworkPolicy has either an IP block or selectors.
 fn peer(peer: &Place<'_>) {
     let has_block = peer.has("ipBlock");
     let has_selector = peer.has("podSelector") || peer.has("namespaceSelector");

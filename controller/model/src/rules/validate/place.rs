@@ -98,12 +98,12 @@ impl<'a> Place<'a> {
     }
 
     /// The keys and values of this map.
-    pub(super) fn each_own_entry(&'a self) -> impl Iterator<Item = (&'a str, Self)> {
+    pub(super) fn each_map_entry(&'a self) -> impl Iterator<Item = (&'a str, Self)> {
         self.each_entry("")
     }
 
     /// One value of this map.
-    pub(super) fn own_key(&'a self, key: &'a str) -> Self {
+    pub(super) fn map_entry(&'a self, key: &'a str) -> Self {
         self.key("", key)
     }
 

@@ -61,7 +61,7 @@ fn pod_only(pod: &Place<'_>) {
 }
 
 fn pod_annotations(annotations: &Place<'_>) {
-    let cost = annotations.own_key("controller.kubernetes.io/pod-deletion-cost");
+    let cost = annotations.map_entry("controller.kubernetes.io/pod-deletion-cost");
     if cost.is_null() {
         return;
     }
@@ -162,16 +162,16 @@ fn take_host_ports(container: &Place<'_>, must_match_container_port: bool, taken
 
 /// The kernel namespaces that a pod shares with its host must be compatible with its other settings.
 fn host_namespaces(spec: &Place<'_>) {
-    let has_own_users = spec["hostUsers"] == false;
+    let has_user_namespace = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
-        if has_own_users && spec.is(field) {
+        if has_user_namespace && spec.is(field) {
             spec.field(field).forbidden("when `hostUsers` is false");
         }
     }
 
     let pod_host_process = spec.at(HOST_PROCESS);
     for container in all_containers(spec) {
-        if has_own_users {
+        if has_user_namespace {
             forbid_fields(&container, &["volumeDevices"], "when `hostUsers` is false");
         } else {
             let proc_mount = container.field("securityContext.procMount");

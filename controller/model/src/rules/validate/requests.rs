@@ -22,7 +22,7 @@ fn is_extended(name: &str) -> bool {
 
 /// Amounts must not be negative. Amounts of `pods` and of extended resources must also be whole numbers.
 fn amounts(amounts: &Place<'_>) {
-    for (name, amount) in amounts.each_own_entry() {
+    for (name, amount) in amounts.each_map_entry() {
         formats::amount(&amount);
 
         let is_counted = name == "pods" || is_extended(name);
@@ -37,7 +37,7 @@ fn amounts(amounts: &Place<'_>) {
 fn container_amounts(map: &Place<'_>) {
     amounts(map);
 
-    for (name, amount) in map.each_own_entry() {
+    for (name, amount) in map.each_map_entry() {
         container_resource(&amount.with_value(&name.into()));
 
         if let Some(page_size) = name.strip_prefix(HUGE_PAGES) {

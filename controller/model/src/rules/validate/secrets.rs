@@ -20,6 +20,7 @@ fn data(object: &Place<'_>) {
     for field in ["data", "binaryData"] {
         let is_base64 = field == "binaryData" || object.report.kind == "Secret";
         for (key, entry) in object.each_entry(field) {
+            // The limit applies to the decoded size.
             bytes += if is_base64 { entry.str().trim_end_matches('=').len() * 3 / 4 } else { entry.str().len() };
 
             let key_as_value = Value::from(key);

@@ -164,7 +164,7 @@ fn is_iscsi_qualified_name(text: &str) -> bool {
 }
 
 fn flex_options(options: &Place<'_>) {
-    for (key, option) in options.each_own_entry() {
+    for (key, option) in options.each_map_entry() {
         // The leading dot lets one comparison match a domain and its subdomains.
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
@@ -199,7 +199,8 @@ fn access_modes(modes: &Place<'_>) {
 }
 
 fn claim_size(resources: &Place<'_>) {
-    let size = resources.own_key("storage");
+    // Errors have the path `resources[storage]`, although the value is in `resources.requests`.
+    let size = resources.map_entry("storage");
     match resources.at("requests.storage") {
         Value::Null => size.report_missing(),
         amount => formats::positive_amount(&size.with_value(amount)),
@@ -319,7 +320,7 @@ fn volume_update(spec: &Place<'_>) {
 }
 
 fn capacity(capacity: &Place<'_>) {
-    for (name, amount) in capacity.each_own_entry() {
+    for (name, amount) in capacity.each_map_entry() {
         capacity.with_value(&name.into()).one_of(&["storage"]);
         formats::positive_amount(&amount);
     }

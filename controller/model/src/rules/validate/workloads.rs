@@ -1,6 +1,6 @@
 //! The rules of workloads and autoscalers that concern several fields.
 
-use super::formats::share_of;
+use super::formats::int_or_percent_number;
 use super::place::{Check, Place, without_fields};
 use super::pod_updates::spec_without;
 use crate::json::Json;
@@ -56,14 +56,14 @@ fn progress_deadline(spec: &Place<'_>) {
 /// A Deployment's rolling update must be allowed to add a pod or to remove one.
 fn makes_progress(bounds: &Place<'_>) {
     let unavailable = bounds.field("maxUnavailable");
-    if share_of(&bounds["maxSurge"]) == 0 {
-        unavailable.must(share_of(&unavailable) != 0, "may not be 0 when `maxSurge` is 0");
+    if int_or_percent_number(&bounds["maxSurge"]) == 0 {
+        unavailable.must(int_or_percent_number(&unavailable) != 0, "may not be 0 when `maxSurge` is 0");
     }
 }
 
 /// A DaemonSet's rolling update either starts the new pod first or stops the old pod first.
 fn surges_or_replaces(bounds: &Place<'_>) {
-    match (share_of(&bounds["maxUnavailable"]), share_of(&bounds["maxSurge"])) {
+    match (int_or_percent_number(&bounds["maxUnavailable"]), int_or_percent_number(&bounds["maxSurge"])) {
         (0, 0) => bounds.field("maxUnavailable").required("cannot be 0 when maxSurge is 0"),
         (0, _) | (_, 0) => {}
         _ => bounds.field("maxSurge").invalid("may not be set when maxUnavailable is non-zero"),
@@ -71,7 +71,7 @@ fn surges_or_replaces(bounds: &Place<'_>) {
 }
 
 fn not_zero(share: &Place<'_>) {
-    share.must(share_of(share) != 0, "cannot be 0");
+    share.must(int_or_percent_number(share) != 0, "cannot be 0");
 }
 
 fn stateful_set_update(spec: &Place<'_>) {
