@@ -74,18 +74,18 @@ pub(super) struct Host {
     _lock: File,
 }
 
-fn in_run(name: &str) -> PathBuf {
+fn run_file(name: &str) -> PathBuf {
     Path::new(RUN_FOLDER).join(name)
 }
 
 /// Whether a node's changes are in effect, either because the node is running or because it was killed.
 pub(super) fn is_changed() -> Result<bool> {
-    in_run(RECORD).try_exists().with_context(|| format!("read {RUN_FOLDER}"))
+    run_file(RECORD).try_exists().with_context(|| format!("read {RUN_FOLDER}"))
 }
 
 /// Whether a node runs. Only root can tell.
 pub(super) fn is_running() -> Result<bool> {
-    Ok(in_run(NODE_LOCK).try_exists()? && try_lock(&in_run(NODE_LOCK))?.is_none())
+    Ok(run_file(NODE_LOCK).try_exists()? && try_lock(&run_file(NODE_LOCK))?.is_none())
 }
 
 impl Host {
@@ -99,7 +99,7 @@ impl Host {
 
         // Another process may hold the lock briefly in `is_running`, so retry before concluding that a node is running.
         for _ in 0..3 {
-            if let Some(lock) = try_lock(&in_run(NODE_LOCK))? {
+            if let Some(lock) = try_lock(&run_file(NODE_LOCK))? {
                 return Ok(Self { _lock: lock });
             }
             sleep(POLL_INTERVAL).await;
@@ -111,7 +111,7 @@ impl Host {
     pub(super) async fn lock_programs(&self) -> Result<File> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
-            if let Some(lock) = try_lock(&in_run(PROGRAMS_LOCK))? {
+            if let Some(lock) = try_lock(&run_file(PROGRAMS_LOCK))? {
                 return Ok(lock);
             }
             ensure!(Instant::now() < deadline, "the node's processes have not ended after {STOP_TIMEOUT:?}");
@@ -122,7 +122,7 @@ impl Host {
     /// Records the machine's state, and then makes the changes that [`describe`] lists.
     pub(super) async fn change(&self, layout: &Layout) -> Result<()> {
         let record = Record::of_machine().await?;
-        replace(&in_run(RECORD), &serde_json::to_string(&record)?)?;
+        replace(&run_file(RECORD), &serde_json::to_string(&record)?)?;
 
         create_folder(Path::new(PRIVATE_FOLDER), 0o700)?;
         for mount in MOUNTS {
@@ -130,7 +130,7 @@ impl Host {
             create_folder(&layout.folder.join(mount.source), 0o755)?;
         }
 
-        nft(&table(layout, record.was_forwarding)).await?;
+        nft(&table_script(layout, record.was_forwarding)).await?;
         add_link_and_routes(layout).await?;
         if record.has_forward_rules {
             for rule in forward_rules() {
@@ -145,7 +145,7 @@ impl Host {
 
     /// Undoes the recorded changes, once the node's programs have ended. Returns whether there were any.
     pub(super) async fn undo(&self) -> Result<bool> {
-        let Some(bytes) = unless_missing(fs::read(in_run(RECORD)))? else { return Ok(false) };
+        let Some(bytes) = unless_missing(fs::read(run_file(RECORD)))? else { return Ok(false) };
         let record: Record = serde_json::from_slice(&bytes).with_context(|| format!("read {RUN_FOLDER}/{RECORD}"))?;
         let _programs_lock = self.lock_programs().await?;
 
@@ -155,7 +155,7 @@ impl Host {
             results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
         ensure!(errors.is_empty(), "{}; `mechi-control node undo` tries again", errors.join("; "));
 
-        fs::remove_file(in_run(RECORD))?;
+        fs::remove_file(run_file(RECORD))?;
         Ok(true)
     }
 }
@@ -170,7 +170,7 @@ impl Record {
         }
 
         let was_forwarding = fs::read_to_string(FORWARDING).context(FORWARDING)?.trim() != "0";
-        Ok(Self { was_forwarding, has_forward_rules: drops_forwarded().await, made_folders })
+        Ok(Self { was_forwarding, has_forward_rules: drops_forwarded_packets().await, made_folders })
     }
 }
 
@@ -195,8 +195,8 @@ async fn add_link_and_routes(layout: &Layout) -> Result<()> {
 }
 
 /// The script that adds the node's own table to nftables. The module `network` fills its chains `host-ports` and
-/// `hairpins`.
-fn table(layout: &Layout, was_forwarding: bool) -> String {
+/// `hairpins`. A hairpin is a connection from a pod to its own host port.
+fn table_script(layout: &Layout, was_forwarding: bool) -> String {
     let mut forward = Vec::new();
     if !was_forwarding {
         // The machine did not forward packets before, so forward only the traffic of pods.
@@ -244,7 +244,7 @@ fn table(layout: &Layout, was_forwarding: bool) -> String {
 ///
 /// An accept rule in the node's own nftables table cannot override that drop, so the node then needs rules in iptables
 /// too. If iptables is missing or fails, we assume that there is no such policy.
-async fn drops_forwarded() -> bool {
+async fn drops_forwarded_packets() -> bool {
     run("iptables --wait --list-rules FORWARD").await.is_ok_and(|rules| rules.contains("-P FORWARD DROP"))
 }
 

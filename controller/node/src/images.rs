@@ -42,7 +42,7 @@ pub(super) async fn make_archive(folder: &Path) -> Result<()> {
     fs::write(work.join("manifest.json"), json!(manifest).to_string())?;
 
     let mut pack = programs::parse("busybox tar -cf all.tar manifest.json pause.json busybox.json layer.tar");
-    programs::succeed(pack.current_dir(work), programs::NO_INPUT).await?;
+    programs::run_checked(pack.current_dir(work), programs::NO_INPUT).await?;
     Ok(fs::rename(work.join("all.tar"), folder.join(ARCHIVE))?)
 }
 
@@ -59,7 +59,7 @@ async fn make_layer(work: &Path) -> Result<String> {
         fs::set_permissions(work.join(path), Permissions::from_mode(mode))?;
     }
 
-    programs::succeed(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), programs::NO_INPUT)
+    programs::run_checked(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), programs::NO_INPUT)
         .await?;
     let digest = ring::digest::digest(&ring::digest::SHA256, &fs::read(work.join("layer.tar"))?);
     Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
@@ -106,7 +106,7 @@ pub(super) async fn load(archives: &[PathBuf]) -> Result<()> {
         ensure!(status.success(), "{path} was not loaded; it must be an OCI or Docker archive (`docker save`)");
     }
 
-    let names = programs::succeed(&mut ctr("images list --quiet"), programs::NO_INPUT).await?;
+    let names = programs::run_checked(&mut ctr("images list --quiet"), programs::NO_INPUT).await?;
     for name in names.lines().filter(|name| !name.starts_with("sha256:")) {
         println!("{name}");
     }

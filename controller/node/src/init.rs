@@ -80,6 +80,7 @@ impl Init {
         }
 
         // Make all sysctls read-only except the network's, which the CNI plugins need to write.
+        // Binding a folder to itself makes it a mount of its own, which can have its own flags.
         for path in ["/proc/sys", "/proc/sys/net"].map(Path::new) {
             bind(path, path).await?;
         }
@@ -129,7 +130,7 @@ impl Init {
 }
 
 async fn bind(source: &Path, point: &Path) -> Result<()> {
-    programs::succeed(programs::parse("mount --no-mtab --bind").arg(source).arg(point), programs::NO_INPUT).await?;
+    programs::run_checked(programs::parse("mount --no-mtab --bind").arg(source).arg(point), programs::NO_INPUT).await?;
     Ok(())
 }
 
@@ -151,6 +152,7 @@ async fn stop_containers(programs: &[Program]) -> Result<()> {
 
     let deadline = Instant::now() + GRACE_PERIOD;
     while !containers()?.is_empty() && Instant::now() < deadline {
+        // Pass no programs, so that none is scheduled for a restart.
         reap(&mut [])?;
         sleep(POLL_INTERVAL).await;
     }

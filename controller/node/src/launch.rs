@@ -45,7 +45,7 @@ pub struct Node {
 impl Node {
     /// Checks that this machine can be a node, without contacting a control plane.
     pub async fn check(&self, services: Option<Network>) -> Result<()> {
-        preflight::linux()?;
+        preflight::check_linux()?;
 
         let mut problems = Problems::default();
         let mut layout = self.layout(&mut problems)?;
@@ -97,7 +97,7 @@ impl Node {
         // Requesting new credentials takes an administrator's kubeconfig. The node's stored credentials are not enough.
         let administrator = if kubeconfig.is_some() { api } else { None };
         tokio::select! {
-            filled = fill_folder(&layout, administrator) => filled?,
+            written = write_node_files(&layout, administrator) => written?,
             () = &mut stop => return Ok(()),
         }
 
@@ -115,8 +115,8 @@ impl Node {
         };
 
         problems.note(check_name(&layout.name));
-        problems.note(preflight::own_address(layout.address));
-        problems.note(preflight::own_folder(&layout.folder));
+        problems.note(preflight::check_own_address(layout.address));
+        problems.note(preflight::check_data_folder(&layout.folder));
         Ok(layout)
     }
 
@@ -227,7 +227,7 @@ async fn check_machine(
 }
 
 /// Writes the images and configuration files into the node's folder, and new credentials if `administrator` is given.
-async fn fill_folder(layout: &Layout, administrator: Option<Client>) -> Result<()> {
+async fn write_node_files(layout: &Layout, administrator: Option<Client>) -> Result<()> {
     let folder = &layout.folder;
     fs::create_dir_all(folder)
         .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(0o700)))

@@ -83,7 +83,7 @@ impl Command {
     /// Runs the command until it is done, or until `stop` becomes true. `print` gets the list of changes to the
     /// machine.
     pub async fn run(self, mut stop: watch::Receiver<bool>, print: fn(&str)) -> Result<()> {
-        preflight::linux()?;
+        preflight::check_linux()?;
         let kubeconfig = Kubeconfig::named(self.kubeconfig);
 
         match self.subcommand {

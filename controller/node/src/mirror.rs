@@ -121,7 +121,13 @@ impl Reflector {
                 for field in self.fields {
                     kept.copy(field, object);
                 }
-                self.update(|objects| objects.len() < OBJECTS_MAX && objects.insert(key, kept.clone()) != Some(kept))
+                self.update(|objects| {
+                    if objects.len() >= OBJECTS_MAX {
+                        return false;
+                    }
+                    let previous = objects.insert(key, kept.clone());
+                    previous != Some(kept)
+                })
             }
         }
     }

@@ -75,7 +75,8 @@ pub(super) fn internal_address(node: &Value) -> Option<Ipv4Addr> {
 }
 
 /// Keeps this node's `podCIDR` in containerd's CNI configuration. The node is not ready until that file exists.
-pub(super) async fn keep_addresses(nodes: Mirror, layout: Arc<Layout>) {
+pub(super) async fn sync_cni_config(nodes: Mirror, layout: Arc<Layout>) {
+    // The key is `NAMESPACE/NAME`, and a node has no namespace.
     let key = format!("/{}", layout.name);
     let own_network = |nodes: &Objects| nodes.get(&key).map(pod_network);
     reconcile(nodes, own_network, |own_network| {
@@ -115,7 +116,7 @@ fn routes(nodes: &Objects, own_name: &str) -> BTreeMap<Network, Ipv4Addr> {
 }
 
 /// Keeps a route to the pods of each other node.
-pub(super) async fn keep_routes(nodes: Mirror, layout: Arc<Layout>) {
+pub(super) async fn sync_routes(nodes: Mirror, layout: Arc<Layout>) {
     reconcile(nodes, |nodes| routes(nodes, &layout.name), |wanted| set_routes(wanted.clone())).await;
 }
 
@@ -191,7 +192,7 @@ fn host_port_selector(port: &Value) -> Option<String> {
 }
 
 /// Keeps the rules for the host ports of this node's pods.
-pub(super) async fn keep_host_ports(pods: Mirror) {
+pub(super) async fn sync_host_ports(pods: Mirror) {
     reconcile(pods, host_port_rules, |rules| set_host_ports(rules.clone())).await;
 }
 

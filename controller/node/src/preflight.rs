@@ -74,16 +74,16 @@ impl Problems {
 
     /// Checks programs, privileges and cgroups.
     pub(super) async fn check_machine(&mut self) {
-        self.note(debian_programs());
-        self.note(kubernetes_programs());
+        self.note(check_debian_programs());
+        self.note(check_kubernetes_programs());
         for (name, oldest) in OLDEST_VERSIONS {
             if find(name).is_some() {
-                self.note(version(name, oldest).await);
+                self.note(check_version(name, oldest).await);
             }
         }
 
-        let is_privileged = self.note(privileges().await).is_some();
-        self.note(cgroups(is_privileged));
+        let is_privileged = self.note(check_privileges().await).is_some();
+        self.note(check_cgroups(is_privileged));
     }
 
     /// Checks that no other software uses the tables, links, networks and ports that the node needs. The check of the
@@ -108,7 +108,7 @@ impl Problems {
     }
 }
 
-pub(super) fn linux() -> Result<()> {
+pub(super) fn check_linux() -> Result<()> {
     let reason = "a real node needs the namespaces and cgroups of Linux; `mechi-control up` has simulated nodes";
     ensure!(cfg!(target_os = "linux"), reason);
     Ok(())
@@ -126,7 +126,7 @@ pub(super) fn has_capability(bit: u32) -> Result<bool> {
     Ok((capabilities >> bit) & 1 == 1)
 }
 
-fn debian_programs() -> Result<()> {
+fn check_debian_programs() -> Result<()> {
     let mut missing: Vec<_> = DEBIAN_PACKAGES.into_iter().filter(|(name, _)| find(name).is_none()).collect();
     if programs::plugin_folder().is_none() {
         missing.push(("the CNI plugins ptp, host-local and loopback", "containernetworking-plugins"));
@@ -143,7 +143,7 @@ fn debian_programs() -> Result<()> {
     bail!("not in PATH: {}. On Debian or Ubuntu:\n      sudo apt-get install {}", names.join("; "), packages.join(" "))
 }
 
-fn kubernetes_programs() -> Result<()> {
+fn check_kubernetes_programs() -> Result<()> {
     let missing: Vec<_> = ["kubelet", "kube-proxy"].into_iter().filter(|name| find(name).is_none()).collect();
     ensure!(missing.is_empty(), "not in PATH: {}. Install them with:\n      {INSTALL_KUBERNETES}", missing.join(", "));
     Ok(())
@@ -178,7 +178,7 @@ fn is_static(program: &[u8]) -> Option<bool> {
     Some(program.starts_with(MAGIC))
 }
 
-async fn version(name: &str, oldest: (u32, u32)) -> Result<()> {
+async fn check_version(name: &str, oldest: (u32, u32)) -> Result<()> {
     let output = run(&format!("{name} --version")).await?;
     let is_new_enough = output.split_whitespace().find_map(parse_version).is_some_and(|found| found >= oldest);
 
@@ -195,7 +195,7 @@ fn parse_version(word: &str) -> Option<(u32, u32)> {
     Some((major, minor))
 }
 
-async fn privileges() -> Result<()> {
+async fn check_privileges() -> Result<()> {
     ensure!(is_root(), "containers need root: run this command with sudo");
 
     let advice = "run it on the machine itself, or in a privileged container";
@@ -211,7 +211,7 @@ async fn privileges() -> Result<()> {
 }
 
 /// Checks that the required cgroup controllers exist and, if `is_privileged`, that cgroups are writable.
-fn cgroups(is_privileged: bool) -> Result<()> {
+fn check_cgroups(is_privileged: bool) -> Result<()> {
     // cgroup v2 lists its controllers in a file. cgroup v1 has a folder for each controller.
     let top = Path::new(CGROUPS);
     let version_2_list = match fs::read_to_string(top.join("cgroup.controllers")) {
@@ -316,7 +316,7 @@ fn has_listener(protocol: &str, address: Ipv4Addr, port: u16) -> Result<bool> {
 }
 
 /// Checks that `address` is either a routable address of this machine, or the default `LOCAL_ADDRESS`.
-pub(super) fn own_address(address: Ipv4Addr) -> Result<()> {
+pub(super) fn check_own_address(address: Ipv4Addr) -> Result<()> {
     let is_special =
         address.is_loopback() || address.is_unspecified() || address.is_multicast() || address.is_link_local();
     let is_own = !is_special && UdpSocket::bind((address, 0)).is_ok();
@@ -326,7 +326,7 @@ pub(super) fn own_address(address: Ipv4Addr) -> Result<()> {
 
 /// Checks that the node's data folder is missing, empty, or marked by an earlier start. The folder holds the
 /// configuration of programs that run as root, so it must be writable only by root.
-pub(super) fn own_folder(folder: &Path) -> Result<()> {
+pub(super) fn check_data_folder(folder: &Path) -> Result<()> {
     let shown = folder.display();
 
     // The path ends up in overlayfs mount options, where colons and commas are separators.

@@ -67,7 +67,7 @@ pub(super) async fn output(command: &mut Command, input: &str) -> Result<Output>
 }
 
 /// Runs a command that must succeed, and returns its standard output.
-pub(super) async fn succeed(command: &mut Command, input: &str) -> Result<String> {
+pub(super) async fn run_checked(command: &mut Command, input: &str) -> Result<String> {
     let context = format!("run `{}`", command_line(command));
     output(command, input).await.and_then(successful_stdout).context(context)
 }
@@ -95,12 +95,12 @@ pub(super) fn parse(line: &str) -> Command {
 
 /// Runs a command line that must succeed, and returns its standard output.
 pub(super) async fn run(line: &str) -> Result<String> {
-    succeed(&mut parse(line), NO_INPUT).await
+    run_checked(&mut parse(line), NO_INPUT).await
 }
 
 /// Applies an nftables script atomically.
 pub(super) async fn nft(script: &str) -> Result<()> {
-    succeed(&mut parse("nft -f -"), script).await.map(drop)
+    run_checked(&mut parse("nft -f -"), script).await.map(drop)
 }
 
 /// Runs `ip` with these arguments, and returns the objects that it lists.

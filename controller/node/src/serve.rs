@@ -65,9 +65,9 @@ async fn spawn_tasks(layout: &Arc<Layout>) -> Result<JoinSet<()>> {
     tasks.spawn(resolver.clone().serve_udp(dns_socket));
     tasks.spawn(resolver.serve_tcp(dns_listener));
     tasks.spawn(network::relay(relay_listener, proxy));
-    tasks.spawn(network::keep_addresses(nodes.clone(), layout.clone()));
-    tasks.spawn(network::keep_routes(nodes, layout.clone()));
-    tasks.spawn(network::keep_host_ports(own_pods));
+    tasks.spawn(network::sync_cni_config(nodes.clone(), layout.clone()));
+    tasks.spawn(network::sync_routes(nodes, layout.clone()));
+    tasks.spawn(network::sync_host_ports(own_pods));
     tasks.spawn(credentials::warn_of_expiry(kubelet));
     tasks.spawn(report_readiness(own_node));
     Ok(tasks)
