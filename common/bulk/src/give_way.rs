@@ -13,11 +13,11 @@ const TURN_MIN: Duration = Duration::from_micros(100);
 const TURN_MAX: Duration = Duration::from_millis(20);
 
 /// If a yield only lets requests run, it returns within this time. A longer wait means that the machine is busy.
-const WAIT_FOR_REQUESTS: Duration = Duration::from_millis(1);
+const SHORT_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// The number of consecutive long waits after which a thread gets a long turn. If a single wait were enough, two
 /// computations would keep each other's turns long: each long turn causes a long wait for the other thread.
-const LONG_WAITS: u32 = 3;
+const LONG_WAITS_PER_LONG_TURN: u32 = 3;
 
 thread_local! {
     static TURN_ENDS: Cell<Instant> = Cell::new(Instant::now());
@@ -35,14 +35,14 @@ struct Waits {
 impl Waits {
     /// Records how long a yield took, and returns the length of the next turn.
     fn next_turn(&mut self, waited: Duration) -> Duration {
-        if waited <= WAIT_FOR_REQUESTS {
+        if waited <= SHORT_WAIT_MAX {
             *self = Self::default();
             return TURN_MIN;
         }
 
         self.count += 1;
         self.total += waited;
-        if self.count < LONG_WAITS {
+        if self.count < LONG_WAITS_PER_LONG_TURN {
             return TURN_MIN;
         }
 

@@ -55,7 +55,7 @@ impl Connector {
     /// Tries the addresses concurrently, starting a new attempt after each failure or after [`FALLBACK_DELAY`].
     async fn race(&self, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
         let tries_all = addresses.len() <= ADDRESSES_MAX;
-        let mut untried = alternate(addresses).take(ADDRESSES_MAX);
+        let mut untried = interleave_families(addresses).take(ADDRESSES_MAX);
         let mut attempts = FuturesUnordered::new();
         let mut failures = Vec::new();
 
@@ -78,7 +78,7 @@ impl Connector {
 
         // Callers take `ConnectionRefused` as proof that no server is running. So report the least conclusive failure,
         // and never report a refusal if some addresses were not tried.
-        Err(match failures.into_iter().max_by_key(Failure::doubt) {
+        Err(match failures.into_iter().max_by_key(Failure::listener_chance) {
             Some(Failure { error, .. }) if tries_all => error,
             Some(Failure { error, .. }) => {
                 io::Error::other(format!("the first {ADDRESSES_MAX} addresses fail: {error}"))
@@ -113,7 +113,7 @@ fn bind_if_local(socket: &TcpSocket, source: IpAddr) -> io::Result<()> {
 }
 
 /// Interleaves IPv4 and IPv6 addresses, so that we try the second family early if the first is unreachable.
-fn alternate(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
+fn interleave_families(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
     let first_is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (mut due, mut other): (VecDeque<_>, VecDeque<_>) =
         addresses.into_iter().partition(|address| address.is_ipv4() == first_is_ipv4);
@@ -133,7 +133,7 @@ struct Failure {
 
 /// Whether a server might still be listening despite a failed attempt, ordered from least to most likely.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Doubt {
+enum ListenerChance {
     /// The address does not exist.
     NoSuchAddress,
     Refused,
@@ -141,13 +141,13 @@ enum Doubt {
 }
 
 impl Failure {
-    fn doubt(&self) -> Doubt {
+    fn listener_chance(&self) -> ListenerChance {
         match self.error.kind() {
-            ErrorKind::ConnectionRefused => Doubt::Refused,
-            ErrorKind::TimedOut => Doubt::MayListen,
+            ErrorKind::ConnectionRefused => ListenerChance::Refused,
+            ErrorKind::TimedOut => ListenerChance::MayListen,
             // Any other error at `::1` means that this machine has no IPv6 loopback address.
-            _ if self.address.is_ipv6() && self.address.ip().is_loopback() => Doubt::NoSuchAddress,
-            _ => Doubt::MayListen,
+            _ if self.address.is_ipv6() && self.address.ip().is_loopback() => ListenerChance::NoSuchAddress,
+            _ => ListenerChance::MayListen,
         }
     }
 }
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn families_take_turns() {
         let parse = |texts: [&str; 4]| texts.map(|text| text.parse().unwrap()).to_vec();
-        let ordered: Vec<_> = alternate(parse(["[::1]:1", "[::1]:2", "[::1]:3", "127.0.0.1:4"])).collect();
+        let ordered: Vec<_> = interleave_families(parse(["[::1]:1", "[::1]:2", "[::1]:3", "127.0.0.1:4"])).collect();
         assert_eq!(ordered, parse(["[::1]:1", "127.0.0.1:4", "[::1]:2", "[::1]:3"]));
     }
 }

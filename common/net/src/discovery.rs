@@ -16,7 +16,7 @@ const SERVER_VARIABLE: &str = "MECHI_NAME_SERVER";
 /// How long to wait for a name server before trying the next.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often each name server is asked.
+/// How many times each name server is asked.
 const ATTEMPTS: usize = 2;
 
 /// The length of the header of a DNS message.
@@ -36,7 +36,7 @@ pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
     let with_tls = format!("_{service}-ssl{suffix}._tcp");
     let without_tls = format!("_{service}{suffix}._tcp");
 
-    for candidate in resolver.complete(domain) {
+    for candidate in resolver.candidate_names(domain) {
         let mut urls = Vec::new();
         for (scheme, label) in [("https", &with_tls), ("http", &without_tls)] {
             for target in resolver.look_up(&format!("{label}.{candidate}"), TYPE::SRV)? {
@@ -116,7 +116,7 @@ impl Resolver {
     }
 
     /// The names to try for `name`: first `name` itself, then, unless it ends with a dot, `name` in each search domain.
-    fn complete(&self, name: &str) -> Vec<String> {
+    fn candidate_names(&self, name: &str) -> Vec<String> {
         let mut candidates = vec![name.to_owned()];
         if !name.ends_with('.') {
             candidates.extend(self.search_domains.iter().map(|parent| format!("{name}.{parent}")));

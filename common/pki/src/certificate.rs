@@ -72,8 +72,8 @@ impl Certificate {
     pub fn parse(der: &[u8]) -> Result<Self, String> {
         let Ok(([], parsed)) = x509_parser::parse_x509_certificate(der) else { return Err("it is damaged".into()) };
         let has_unknown_version = parsed.version().0 > X509Version::V3.0;
-        let names_two_algorithms = parsed.signature_algorithm != parsed.tbs_certificate.signature;
-        if has_unknown_version || names_two_algorithms {
+        let has_conflicting_algorithms = parsed.signature_algorithm != parsed.tbs_certificate.signature;
+        if has_unknown_version || has_conflicting_algorithms {
             return Err("it is damaged".into());
         }
         if !der::is_unsigned(parsed.raw_serial()) {

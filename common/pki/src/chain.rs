@@ -32,7 +32,7 @@ impl Roots {
         if is_pinned {
             return check_complete_chain(&[leaf], usage);
         }
-        Search { roots: &self.0, others, usage, now, tries_left: SIGNERS_MAX }.complete(&[leaf])
+        Search { roots: &self.0, others, usage, now, tries_left: SIGNERS_MAX }.extend_to_root(&[leaf])
     }
 }
 
@@ -59,7 +59,7 @@ impl fmt::Debug for Refusal {
 
 impl Refusal {
     /// Picks the more helpful of two refusals, which is the refusal for the signer that passed more checks.
-    fn or_better(self, later: Self) -> Self {
+    fn more_helpful(self, later: Self) -> Self {
         match (&self, &later) {
             (Self::Invalid(_), _) | (Self::BadSignature(_), Self::UnknownIssuer(_)) => self,
             _ => later,
@@ -84,7 +84,7 @@ struct Signer<'a> {
 
 impl<'a> Search<'a> {
     /// Finds signers that lead from the end of `chain` to a trusted certificate.
-    fn complete(&mut self, chain: &[&'a Certificate]) -> Result<(), Refusal> {
+    fn extend_to_root(&mut self, chain: &[&'a Certificate]) -> Result<(), Refusal> {
         let child = chain[chain.len() - 1];
         let mut refusal =
             Refusal::UnknownIssuer(format!("{child} is signed by {:?}, which is not a trusted CA", child.issuer));
@@ -95,9 +95,9 @@ impl<'a> Search<'a> {
             }
             self.tries_left -= 1;
 
-            match self.complete_with(chain, signer) {
+            match self.try_signer(chain, signer) {
                 Ok(()) => return Ok(()),
-                Err(later) => refusal = refusal.or_better(later),
+                Err(later) => refusal = refusal.more_helpful(later),
             }
         }
         Err(refusal)
@@ -117,12 +117,12 @@ impl<'a> Search<'a> {
             .collect()
     }
 
-    fn complete_with(&mut self, chain: &[&'a Certificate], signer: Signer<'a>) -> Result<(), Refusal> {
+    fn try_signer(&mut self, chain: &[&'a Certificate], signer: Signer<'a>) -> Result<(), Refusal> {
         check_signature(chain[chain.len() - 1], signer.certificate)?;
         check_may_sign(signer, chain.len() - 1, self.now)?;
 
         let longer = [chain, &[signer.certificate]].concat();
-        if signer.is_trusted { check_complete_chain(&longer, self.usage) } else { self.complete(&longer) }
+        if signer.is_trusted { check_complete_chain(&longer, self.usage) } else { self.extend_to_root(&longer) }
     }
 }
 

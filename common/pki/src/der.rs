@@ -73,7 +73,7 @@ impl<'a> Reader<'a> {
     /// Takes an integer that is not negative, and returns its bytes without leading zeros.
     pub(crate) fn unsigned(&mut self) -> Option<&'a [u8]> {
         let integer = self.take(INTEGER)?;
-        if is_unsigned(integer) { Some(without_zeros(integer)) } else { None }
+        if is_unsigned(integer) { Some(without_leading_zeros(integer)) } else { None }
     }
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn saturating_number(bytes: &[u8]) -> usize {
 }
 
 /// A big-endian number without its leading zeros.
-pub(crate) fn without_zeros(number: &[u8]) -> &[u8] {
+pub(crate) fn without_leading_zeros(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]
 }

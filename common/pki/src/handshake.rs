@@ -90,7 +90,7 @@ impl From<Refusal> for Error {
 #[derive(Debug)]
 pub struct Verifier {
     check: Arc<dyn Check>,
-    /// The names of the CAs that a server tells its clients.
+    /// The names of the CAs that a server advertises to its clients.
     hints: Vec<DistinguishedName>,
     requires_certificate: bool,
 }

@@ -40,7 +40,7 @@ pub(crate) fn are_met(chain: &[&Certificate]) -> bool {
 
     let mut walk = Walk::new(chain.len());
     for intermediate in intermediates.iter().rev() {
-        if !walk.pass(intermediate) {
+        if !walk.advance(intermediate) {
             return false;
         }
     }
@@ -75,7 +75,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Advances the walk over an intermediate CA. Returns false if its mappings are invalid.
-    fn pass(&mut self, intermediate: &'a Certificate) -> bool {
+    fn advance(&mut self, intermediate: &'a Certificate) -> bool {
         let policies = &intermediate.extensions.policies;
         // A CA issues a certificate to itself when it changes its key. Such a certificate does not advance the
         // countdowns.

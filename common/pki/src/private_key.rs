@@ -136,7 +136,7 @@ impl PrivateKey {
         let curve = outer_curve.or(inner_curve).and_then(Curve::from_oid).ok_or(UNSUPPORTED)?;
 
         // Some tools strip or add leading zeros, so normalize the secret to the curve's length.
-        let significant = der::without_zeros(secret);
+        let significant = der::without_leading_zeros(secret);
         let padding_bytes = curve.bytes().checked_sub(significant.len()).ok_or(DAMAGED)?;
         let mut secret = vec![0; padding_bytes];
         secret.extend_from_slice(significant);

@@ -1,4 +1,5 @@
-//! Parsers of what users type and save, for all programs: Go's values, lists, file encodings and YAML.
+//! Parsers for command lines and configuration files, shared by all programs: Go's values, lists, file encodings and
+//! YAML.
 
 pub mod arguments;
 pub mod duration;

@@ -42,8 +42,9 @@ fn write_escaped(out: &mut String, letter: char) -> fmt::Result {
 
 /// Whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the ASCII space.
 fn is_printable(letter: char) -> bool {
-    // Rust classifies characters as Go does, but only exposes this through `escape_debug`. That method also escapes
-    // single quotes, which we handle separately, and a combining mark at the start of a string, so we prepend an `a`.
+    // Rust classifies characters as Go does, but only exposes this through `escape_debug`. That method escapes two more
+    // cases: a single quote, which we test for first, and a combining mark at the start of a string, which we avoid by
+    // prepending an `a`.
     letter == '\'' || format!("a{letter}").escape_debug().nth(1) == Some(letter)
 }
 

@@ -60,7 +60,13 @@ pub fn rounded_bytes(bytes: u64) -> String {
     let unit = UNITS.into_iter().find(|(shift, _)| bytes >> shift > 0);
     unit.map_or(format!("{bytes}B"), |(shift, name)| {
         let number = bytes as f64 / (1_u64 << shift) as f64;
-        let decimal_places = usize::from(number < 100.0) + usize::from(number < 10.0);
+        let decimal_places = if number < 10.0 {
+            2
+        } else if number < 100.0 {
+            1
+        } else {
+            0
+        };
         format!("{number:.decimal_places$}{name}")
     })
 }
