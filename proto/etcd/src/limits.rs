@@ -6,12 +6,12 @@ pub(crate) const LEVELS_MAX: usize = 64;
 /// Elements in one page, whose header has 16 bits for their number.
 pub(crate) const ELEMENTS_MAX: usize = u16::MAX as usize;
 
-/// The writer closes a page only if at most `1 / EMPTY_SHARE_MAX` of it is empty. Otherwise it adds the next element
-/// even though it does not fit, and extends the page with overflow pages.
-pub(crate) const EMPTY_SHARE_MAX: usize = 8;
+/// The writer closes a page only if at most `1 / EMPTY_FRACTION_DIVISOR` of it is empty. Otherwise it adds the next
+/// element even though it does not fit, and extends the page with overflow pages.
+pub(crate) const EMPTY_FRACTION_DIVISOR: usize = 8;
 
 /// Once a page and its overflow pages hold this many bytes, the writer stops extending it to fill empty space.
-pub(crate) const SHARED_BYTES_MAX: usize = 64 << 10;
+pub(crate) const EXTENDED_PAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of a WAL; more are refused. etcd keeps five unless `--max-wals` says otherwise.
 pub(crate) const SEGMENTS_MAX: usize = 1 << 16;

@@ -128,6 +128,7 @@ fn decode_message(message: Message, wire: WireField<'_>, depth: usize) -> Option
             // JSON shows the fields of an embedded message inline.
             _ if name.is_empty() => object.append(decode_value(kind, field, depth)?.as_object_mut()?),
             Form::UnlessZero if field.is_zero() => {}
+            // An empty time is unset.
             Form::Optional if kind == "Time" && field.bytes.is_empty() => {}
             Form::Always | Form::UnlessZero | Form::Optional => {
                 object.insert(name.into(), decode_value(kind, field, depth)?);

@@ -32,7 +32,7 @@ const NO_FREELIST: u64 = u64::MAX;
 const META_BYTES: usize = 64;
 
 /// Bytes of a meta before its checksum, which covers them.
-const SUMMED_BYTES: usize = 56;
+const CHECKSUM_OFFSET: usize = 56;
 
 /// What is in a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ impl Meta {
     pub(super) fn decode(page: &[u8]) -> Option<Self> {
         let meta = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES)?;
         let is_meta = u32_at(meta, 0) == MAGIC && u32_at(meta, 4) == VERSION;
-        if !is_meta || u64_at(meta, SUMMED_BYTES) != fnv(&meta[..SUMMED_BYTES]) {
+        if !is_meta || u64_at(meta, CHECKSUM_OFFSET) != fnv(&meta[..CHECKSUM_OFFSET]) {
             return None;
         }
 

@@ -284,6 +284,7 @@ impl Page {
         let element = element_offset(index);
         let field = |offset: usize| u32_at(&self.bytes, element + offset) as usize;
 
+        // The module `page` has the table of these offsets.
         if self.is_leaf {
             let key_start = element + field(4);
             let value_start = key_start + field(8);

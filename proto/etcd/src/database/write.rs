@@ -9,7 +9,7 @@
 //! passes produce the same layout, since it depends only on the lengths of keys and values.
 
 use super::page::{ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, Kind, Layout, METAS, PAGE_BYTES};
-use crate::limits::{ELEMENTS_MAX, EMPTY_SHARE_MAX, SHARED_BYTES_MAX};
+use crate::limits::{ELEMENTS_MAX, EMPTY_FRACTION_DIVISOR, EXTENDED_PAGE_BYTES_MAX};
 
 /// The level of a tree's leaves.
 const LEAF_LEVEL: usize = 0;
@@ -185,7 +185,7 @@ impl OpenPage {
         let used = self.bytes();
         let room = used.next_multiple_of(PAGE_BYTES);
         let fits = used + next.bytes() <= room;
-        let is_well_filled = (room - used) * EMPTY_SHARE_MAX <= room || used >= SHARED_BYTES_MAX;
+        let is_well_filled = (room - used) * EMPTY_FRACTION_DIVISOR <= room || used >= EXTENDED_PAGE_BYTES_MAX;
         !fits && is_well_filled
     }
 

@@ -74,13 +74,14 @@ struct TermStart {
 
 /// Reads the WAL in a folder, and keeps the entries above the index `after`.
 ///
-/// The other entries are passed to `earlier` in the order of their records, even those that a later leader replaced.
+/// The other entries are passed to `on_earlier_entry` in the order of their records, even those that a later leader
+/// replaced.
 ///
 /// # Errors
 ///
 /// [`Error::Damaged`] if entries or segments are missing, or if a record has damage that no crash explains.
-pub fn read(folder: &Path, after: u64, earlier: &mut dyn FnMut(&Entry)) -> Result<Wal, Error> {
-    read_as(folder, after, Ending::Allocated, earlier)
+pub fn read(folder: &Path, after: u64, on_earlier_entry: &mut dyn FnMut(&Entry)) -> Result<Wal, Error> {
+    read_as(folder, after, Ending::Allocated, on_earlier_entry)
 }
 
 /// How the newest segment must end.
@@ -94,8 +95,13 @@ pub enum Ending {
 }
 
 /// Like [`read`], with a choice of the `ending`.
-pub fn read_as(folder: &Path, after: u64, ending: Ending, earlier: &mut dyn FnMut(&Entry)) -> Result<Wal, Error> {
-    read_from(folder, 0, after, ending, earlier)
+pub fn read_as(
+    folder: &Path,
+    after: u64,
+    ending: Ending,
+    on_earlier_entry: &mut dyn FnMut(&Entry),
+) -> Result<Wal, Error> {
+    read_from(folder, 0, after, ending, on_earlier_entry)
 }
 
 /// Like [`read_as`], but skips the segments that end before the entry `from`, as if etcd had removed them.
@@ -104,7 +110,7 @@ pub fn read_from(
     from: u64,
     after: u64,
     ending: Ending,
-    earlier: &mut dyn FnMut(&Entry),
+    on_earlier_entry: &mut dyn FnMut(&Entry),
 ) -> Result<Wal, Error> {
     let mut segments = list_segments(folder)?;
     if from > 0 {
@@ -129,7 +135,7 @@ pub fn read_from(
         let mut has_owner = false;
         let replayed = segment::read(path, segment_ending, &mut crc, &mut |record| {
             has_owner |= record.r#type == OWNER;
-            wal.replay(record, after, earlier)
+            wal.replay(record, after, on_earlier_entry)
         });
         replayed.map_err(|error| damaged!("{}: {error}", path.display()))?;
         if !has_owner {
@@ -217,7 +223,7 @@ impl Wal {
     }
 
     /// Applies the next record.
-    fn replay(&mut self, record: Record, after: u64, earlier: &mut dyn FnMut(&Entry)) -> Result<(), Error> {
+    fn replay(&mut self, record: Record, after: u64, on_earlier_entry: &mut dyn FnMut(&Entry)) -> Result<(), Error> {
         let malformed = |error: prost::DecodeError| damaged!("{error}");
         match record.r#type {
             OWNER => {
@@ -227,7 +233,7 @@ impl Wal {
                 }
                 self.owner = owner;
             }
-            ENTRY => self.append(Entry::decode(record.data).map_err(malformed)?, after, earlier)?,
+            ENTRY => self.append(Entry::decode(record.data).map_err(malformed)?, after, on_earlier_entry)?,
             HARD_STATE => {
                 let state = HardState::decode(record.data).map_err(malformed)?;
                 self.term = state.term;
@@ -250,8 +256,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends an entry to the log. It is kept if its index is above `after`, and otherwise passed to `earlier`.
-    fn append(&mut self, entry: Entry, after: u64, earlier: &mut dyn FnMut(&Entry)) -> Result<(), Error> {
+    /// Appends an entry to the log. It is kept if its index is above `after`, and otherwise passed to
+    /// `on_earlier_entry`.
+    fn append(&mut self, entry: Entry, after: u64, on_earlier_entry: &mut dyn FnMut(&Entry)) -> Result<(), Error> {
         let Some(previous) = entry.index.checked_sub(1) else { return Err(damaged!("no entry has the index 0")) };
 
         // An entry right after a snapshot shows that the snapshot took effect.
@@ -271,7 +278,7 @@ impl Wal {
         self.last = entry.index;
 
         if entry.index <= after {
-            earlier(&entry);
+            on_earlier_entry(&entry);
             return Ok(());
         }
         self.entries_bytes += memory_bytes(&entry);

@@ -28,7 +28,8 @@ const SECTOR_BYTES: usize = 512;
 /// If this bit is set in the highest byte of a length prefix, the lowest three bits of that byte are the padding size.
 pub(super) const HAS_PADDING: u64 = 0x80;
 
-/// Passes the records of a segment to `on_record`. Only the newest segment has an `ending`.
+/// Passes the records of a segment to `on_record`. `ending` says how the newest segment must end, and is `None` for
+/// older segments.
 ///
 /// `crc` is the running CRC of all earlier segments, or `None` if this is the first segment read. It is updated to
 /// include this segment.
