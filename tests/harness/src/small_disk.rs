@@ -3,12 +3,16 @@
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 /// The size in MiB: enough for a log, its reserve and some data.
 pub const DISK_MIB: u64 = 320;
 
 /// The name of the file that fills the disk, as another program's data would.
 const FILLER: &str = "filler";
+
+/// A disk is at rest if its free space has not changed for this long. A member flushes within five seconds.
+const REST: Duration = Duration::from_secs(6);
 
 /// A mounted tmpfs. The `holder` process sleeps in its mount namespace, to keep the namespace alive.
 pub struct SmallDisk {
@@ -62,6 +66,25 @@ impl SmallDisk {
         // Large pieces fill the disk quickly, and single pages then take any space that is left.
         write_until_full(&mut file, 1 << 20);
         write_until_full(&mut file, 4 << 10);
+    }
+
+    /// Like [`SmallDisk::fill`], but first waits until the member has stopped writing.
+    ///
+    /// A member that is at work may have released its ballast, which the filler would then take.
+    pub fn fill_at_rest(&self) {
+        let measure = || rustix::fs::statvfs(self.path()).expect("the disk is mounted").f_bavail;
+        let mut free_blocks = measure();
+        let mut changed_at = Instant::now();
+
+        crate::wait::blocking("the disk comes to rest", || {
+            let measured = measure();
+            if measured != free_blocks {
+                free_blocks = measured;
+                changed_at = Instant::now();
+            }
+            changed_at.elapsed() >= REST
+        });
+        self.fill();
     }
 
     /// Frees what [`SmallDisk::fill`] has taken, if anything.

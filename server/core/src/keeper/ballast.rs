@@ -7,6 +7,7 @@
 //! of a write. So on a full disk the keeper first releases a small amount, the *probe*, and releases more only if that
 //! space stays free. It probes only while work is waiting for space, since a program that writes slowly would otherwise
 //! get the ballast piece by piece.
+//! A disk that is not full yet counts as contested too, while its free space falls quickly.
 
 use super::free_space::Pressure;
 use super::usage::Usage;
@@ -21,8 +22,10 @@ const PROBE_FRACTION: u64 = 16;
 /// The state of the ballast between two steps of the keeper. The host measures the file's size.
 #[derive(Default)]
 pub(super) struct Ballast {
-    /// The time since which every measurement has found at least half a probe's size free.
+    /// The time since which every measurement has found at least half a probe's size free, and no large drop.
     free_since: Option<Duration>,
+    /// The highest available space since the last large drop.
+    peak_available_bytes: u64,
     /// Set if work in the last step needed space from the ballast, and had to wait for a probe first.
     needs_probe: Cell<bool>,
     /// The last probe. It is cleared once the released space has stayed free for long enough.
@@ -46,6 +49,16 @@ impl Ballast {
     /// Whether the disk is full although it reports free space.
     pub(super) fn is_denied(&self) -> bool {
         self.denied_at.is_some()
+    }
+
+    /// Starts the observation again if the available space has dropped by more than `tolerated_bytes`.
+    fn observe(&mut self, available_bytes: u64, tolerated_bytes: u64) {
+        if self.peak_available_bytes.saturating_sub(available_bytes) > tolerated_bytes {
+            self.free_since = None;
+            self.peak_available_bytes = available_bytes;
+        } else {
+            self.peak_available_bytes = self.peak_available_bytes.max(available_bytes);
+        }
     }
 }
 
@@ -103,6 +116,11 @@ impl<D: Disk> Keeper<D> {
         let needs_probe = self.ballast.needs_probe.take();
         let Some(free_bytes) = usage.space.data else { return };
         let now = host.now();
+
+        // A snapshot claims ballast chunk by chunk, so its own chunks must not look like another program's files.
+        // Flushes and merges claim all their space before they write.
+        let available_bytes = free_bytes.saturating_add(usage.space.ballast + self.snapshotting.written_bytes());
+        self.ballast.observe(available_bytes, self.policy.ballast_step());
 
         if free_bytes < self.probe_bytes() / 2 {
             self.ballast.free_since = None;

@@ -234,3 +234,20 @@ fn a_program_that_writes_slowly_gets_no_ballast_while_the_keeper_has_no_work() {
     member.run_seconds(&mut keeper, 3);
     assert_eq!(keeper.snapshot_index(), 1, "work still gets the ballast");
 }
+
+#[test]
+fn a_program_that_is_about_to_fill_the_disk_gets_no_ballast() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.run_seconds(&mut keeper, 1);
+
+    member.put();
+    keeper.want_snapshot(&member);
+    for free_bytes in [MIB, MIB / 2, 0] {
+        member.free_bytes.set(free_bytes);
+        member.step(&mut keeper);
+        assert!(member.ballast_bytes.get() > 3 * MIB, "at most a probe is released");
+    }
+
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 1, "the work gets the ballast once the program has stopped");
+}

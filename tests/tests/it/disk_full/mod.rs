@@ -109,13 +109,13 @@ async fn a_log_on_a_small_disk_of_its_own_never_fills_it() {
 async fn deleting_a_scattered_part_of_the_data_frees_a_disk_that_another_program_has_filled() {
     let (server, disk) = on_small_disk();
     let mut acknowledged = fill(&server, 1_500).await;
-    disk.fill();
+    disk.fill_at_rest();
     let mut client = server.client().await;
     until("growth is refused", async || client.put("small", "value").await.is_err()).await;
 
     // The member starts on the full disk, and every generation and every chunk keeps some records.
     server.restart();
-    disk.fill();
+    disk.fill_at_rest();
     let mut client = server.client().await;
     for n in acknowledged.extract_if(.., |n| *n % 4 != 0) {
         until("a full disk takes a delete", async || client.delete(key(n)).await).await;

@@ -75,9 +75,11 @@ impl Site {
         self.fill(episode, lost).await;
 
         if episode.is_rest_taken {
-            for (disk, _) in &self.disks {
-                disk.fill();
-            }
+            std::thread::scope(|scope| {
+                for (disk, _) in &self.disks {
+                    scope.spawn(|| disk.fill_at_rest());
+                }
+            });
         }
         if let Some(lost) = lost {
             self.cluster.spawn_only(lost).expect("it starts");
@@ -88,6 +90,12 @@ impl Site {
         // A larger disk needs more room for its WAL than the cluster's data has taken.
         for (disk, _) in self.disks.iter().filter(|(_, mib)| *mib > self.smallest_mib()) {
             disk.remove_filler();
+        }
+        // The follower that was down had no data to free. It catches up on its full disk, but needs room for puts.
+        if let Some(lost) = lost {
+            let read = async || anyhow::Ok(self.cluster.connect(lost).await?.get("none").await?);
+            until("the follower catches up", read).await;
+            self.disks[lost].0.remove_filler();
         }
         for n in 0..MEMBERS {
             until("every member takes puts again", async || self.put_after_disarming(n).await).await;
