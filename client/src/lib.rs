@@ -62,6 +62,8 @@
 //!
 //! `cli`, on by default, builds the program `mechictl` with its dependencies. Libraries use `default-features = false`.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod limits;
 mod endpoint;
 mod config;

@@ -102,6 +102,8 @@
 //! This crate is the stable interface. It re-exports the crates below `controller/`, which are internal. `control`,
 //! `sched` and `fake` are aliases of `controllers`, `scheduler` and `simulated_nodes`.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 #[cfg(feature = "api-server")]
 #[doc(inline)]
 pub use mechi_apiserver as apiserver;

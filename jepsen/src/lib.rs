@@ -12,6 +12,8 @@
 //! [`matrix`] runs many cells, and [`report`] shows them on one page. [`control`] tests the control plane in the same
 //! way.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod limits;
 pub mod run_files;
 pub mod cluster;

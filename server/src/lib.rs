@@ -1,6 +1,8 @@
 //! Mechi's server: it listens, writes, waits and keeps time, so that `mechi-core` only computes.
 //!
 //! Each module imports only those that are listed before it:
+
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 pub mod limits;
 pub mod platform;
 pub mod allocator;

@@ -64,9 +64,10 @@ fn apply_patches(sources: &mut Sources) -> Vec<String> {
 }
 
 fn prepare_for_inclusion(sources: &mut Sources) {
-    // `include!` does not accept the documentation of a crate.
+    // `include!` accepts neither the documentation nor the attributes of a crate.
     let lib = sources.get_mut(Path::new("lib.rs")).expect("the core is a library");
-    *lib = lib.lines().filter(|line| !line.starts_with("//!")).collect::<Vec<_>>().join("\n");
+    let is_inner = |line: &str| line.starts_with("//!") || line.starts_with("#![");
+    *lib = lib.lines().filter(|line| !is_inner(line)).collect::<Vec<_>>().join("\n");
 
     // The unit tests and their helpers stay with the original. An empty `any()` is never true.
     for text in sources.values_mut() {

@@ -2,6 +2,8 @@
 //!
 //! [`give_way()`] yields the processor during a long computation, and [`Steps`] syncs a large file in small steps.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod give_way;
 mod limits;
 mod steps;

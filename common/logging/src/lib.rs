@@ -9,6 +9,8 @@
 //! We cannot use the similar queue of the crate `tracing-appender`. It bounds lines instead of bytes, and drops the
 //! newest line when it is full. Its shutdown may also print to standard output, which hangs if that stream is blocked.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod limits;
 mod stream;
 

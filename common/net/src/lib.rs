@@ -2,6 +2,8 @@
 //!
 //! In reading order: `connect`, `lookup`, [`limits`]; then [`discovery`] (SRV and PTR records) and [`http`].
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod connect;
 pub mod discovery;
 pub mod http;

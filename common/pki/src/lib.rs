@@ -13,6 +13,8 @@
 //! | Is a signature valid, and how is one made? | [`PublicKey`], [`PrivateKey`], and [`jwt`] for tokens |
 //! | What is in this file? | [`file`](mod@file), with `der.rs` |
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod certificate;
 mod chain;
 mod der;

@@ -1,6 +1,8 @@
 //! Parsers for command lines and configuration files, shared by all programs: Go's values, lists, file encodings and
 //! YAML.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod arguments;
 pub mod duration;
 pub mod encoding;

@@ -3,6 +3,8 @@
 //! This is a macro so that a new commit recompiles only the crates that expand it, which are the three programs. A
 //! build script would also recompile their libraries and all tests.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 use proc_macro::TokenStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;

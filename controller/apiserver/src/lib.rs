@@ -36,6 +36,8 @@
 //! objects that are not as desired. In the background, `chores` and `presence` track heartbeats, and `cleanup` empties
 //! deleted CRDs. `faults` injects failures for tests.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod limits;
 #[doc(hidden)]
 pub mod clock;

@@ -20,6 +20,8 @@
 //! `mechi-controller` re-exports the visible modules, and `client` as `api`. Hidden items serve the other crates of the
 //! control plane.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod limits;
 #[doc(hidden)]
 pub mod json;

@@ -13,6 +13,8 @@
 //! | `network`, `dns` | connect the pods |
 //! | `mirror`, `client`, `kubeconfig` | read from the API |
 //! | `programs`, `layout`, `limits`, `files` | run commands; fixed addresses and paths; bounds; files and locks |
+
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 #![allow(missing_docs, reason = "clap would print the comment of a struct of flags as help")]
 
 pub mod files;

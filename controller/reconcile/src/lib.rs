@@ -10,6 +10,8 @@
 //! | [`simulated_nodes`] | act as kubelets that run no containers |
 //! | [`audit`] | checks the safety rules at every revision of the history |
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod limits;
 pub mod controllers;
 pub mod events;

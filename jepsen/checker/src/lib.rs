@@ -17,6 +17,8 @@
 //!
 //! [`judge`] runs the checkers that apply to a history, and [`timeline`] draws their findings.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod limits;
 pub mod edn;
 pub mod verdict;

@@ -8,6 +8,8 @@
 //! - [`wal`]: the log, with requests that the database may lack.
 //! - [`directory`]: where a member keeps these files.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod database;
 pub mod directory;
 pub mod limits;

@@ -4,6 +4,8 @@
 //! `messages.txt`, which is generated from Kubernetes' Go sources. [`Message`] and [`Field`] give access to the table.
 //! It drives the protobuf decoder, and the control plane builds its schemas from it.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod limits;
 mod protobuf;
 pub mod stored;

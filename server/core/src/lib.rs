@@ -6,6 +6,8 @@
 //! production run the same code.
 //!
 //! Each module imports only those that are listed before it:
+
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 pub mod limits;
 pub mod types;
 pub mod feature_level;

@@ -1,5 +1,7 @@
 //! Real processes, clusters, clients and random requests, for tests, fault injection and benchmarks.
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 pub mod process;
 mod steps;
 pub mod wait;

@@ -24,6 +24,8 @@
 //! | `config` | the options that a seed draws, and the parts of a run that are left out |
 //! | `model`, `peer_message`, `violation` | the reference store, and plain data |
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod violation;
 mod peer_message;
 pub mod model;

@@ -4,6 +4,8 @@
 //! In reading order: `cli` (finds the command and parses its flags), `commands` (send the requests), `printers` (format
 //! the responses), `go` (formats of Go's standard library).
 
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
+
 mod call;
 mod cli;
 mod commands;

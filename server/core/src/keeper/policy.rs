@@ -147,7 +147,7 @@ impl Policy {
     }
 
     /// Bytes of WAL after which the next snapshot of `live` bytes of data is due.
-    pub(super) fn log_between(&self, live: u64) -> u64 {
+    pub(super) fn snapshot_trigger_bytes(&self, live: u64) -> u64 {
         (live / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
     }
 
@@ -200,7 +200,7 @@ mod tests {
 
     /// The maximum of snapshots, log and reserved files, in halves of the live data.
     fn most(live: u64) -> u64 {
-        let log = Policy::default().log_between(live);
+        let log = Policy::default().snapshot_trigger_bytes(live);
         // Right after a snapshot: both snapshots, and the log since the older one.
         let older = Policy::default().keeps_older(2 * live + log, log, live);
         let before_next = if older { 2 * live + 2 * log } else { live + log };
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn two_snapshots_are_kept_of_little_and_of_much_data() {
-        let log = |live| Policy::default().log_between(live);
+        let log = |live| Policy::default().snapshot_trigger_bytes(live);
         for live in [0, MIB, 40 * MIB, 1 << 30, 10 << 30] {
             assert!(Policy::default().keeps_older(2 * live + log(live), log(live), live), "{live}");
         }

@@ -64,7 +64,7 @@ impl<D: Disk> Keeper<D> {
 
     /// Whether space runs out, or writes go on although the WAL is well past the size that triggers a snapshot.
     pub(super) fn is_snapshot_overdue(&self, usage: &Usage) -> bool {
-        let trigger = self.policy.log_between(usage.live_bytes);
+        let trigger = self.policy.snapshot_trigger_bytes(usage.live_bytes);
         let minimum = self.policy.snapshot_log_bytes;
         let late_bytes = trigger.saturating_add(trigger / 4).max(minimum.saturating_add(minimum / 2));
 
@@ -92,7 +92,7 @@ impl<D: Disk> Keeper<D> {
     /// they go first as long as they free more than the snapshot would.
     fn is_log_long(&self, host: &impl Host, usage: &Usage) -> bool {
         let catalog = host.catalog();
-        let trigger = self.policy.log_between(usage.live_bytes);
+        let trigger = self.policy.snapshot_trigger_bytes(usage.live_bytes);
         let due_bytes = if usage.is_near_bound { self.policy.segment_bytes.min(trigger) } else { trigger };
         if usage.new_log_bytes < due_bytes {
             return false;
@@ -107,7 +107,8 @@ impl<D: Disk> Keeper<D> {
     ///
     /// The WAL reaches back to the older of two snapshots. Without further writes, that snapshot would stay for ever.
     fn frees_idle_log(&self, host: &impl Host, usage: &Usage) -> bool {
-        let usual_bytes = self.policy.log_between(usage.live_bytes).saturating_add(self.policy.segment_bytes);
+        let usual_bytes =
+            self.policy.snapshot_trigger_bytes(usage.live_bytes).saturating_add(self.policy.segment_bytes);
         usage.is_idle && self.has_older_snapshot() && self.kept_log_bytes(host, usage) > usual_bytes
     }
 

@@ -338,10 +338,8 @@ fn insecure_listen_opens_client_urls_on_any_address_with_a_warning() {
     let warnings: Vec<_> = notices.iter().filter(|notice| notice.warning).map(ToString::to_string).collect();
     assert_eq!(
         warnings,
-        [
-            "--insecure-listen serves clients of other machines without TLS: every machine that reaches these URLs can \
-             read and change all data, and passwords cross the network in clear text urls=http://0.0.0.0:1"
-        ]
+        ["--insecure-listen serves clients of other machines without TLS: every machine that reaches these URLs can \
+             read and change all data, and passwords cross the network in clear text urls=http://0.0.0.0:1"]
     );
 }
 
