@@ -1,5 +1,8 @@
-//! A control plane on a store that outlives it. Any number of them share a store: each serves the API, and they elect
-//! one leader for each role.
+//! A control plane on a store that outlives it.
+//!
+//! Any number of processes share a store. Each serves the API and compacts the history. They elect one leader for each
+//! role: the scheduler, the controllers and the simulated nodes. All lasting state is in the store, so any process may
+//! crash at any time.
 
 use super::{Nodes, spawn_roles};
 use crate::election::Election;
@@ -24,51 +27,64 @@ use tokio::time::{sleep, timeout};
 
 pub(super) struct Durable {
     pub(super) api: Arc<ApiServer>,
-    /// Each ends once `running` changes.
+    /// The replicas of the roles, and the compactor. They run until `stop` is set.
     roles: JoinSet<()>,
-    running: watch::Sender<bool>,
+    stop: watch::Sender<bool>,
 }
 
 impl Durable {
+    /// Starts the API server, which does not listen yet, and the roles. An interval of zero disables compaction.
     pub(super) async fn start(
         store: &Store,
         nodes: &Arc<Nodes>,
         election: Election,
-        compact: Duration,
-        services: Option<Network>,
+        compaction_interval: Duration,
+        given_network: Option<Network>,
     ) -> Result<Self> {
-        let (kv, mut options) = (store.open()?, Options::default());
-        (options.has_controllers, options.is_durable) = (true, true);
-        options.service_network = service_network(&kv, services).await?.unwrap_or(options.service_network);
+        let kv = store.open()?;
+        let mut options = Options::default();
+        options.has_controllers = true;
+        options.is_durable = true;
+        if let Some(network) = service_network(&kv, given_network).await? {
+            options.service_network = network.to_string();
+        }
         let api = ApiServer::start(store.open()?, options).await.context("start the API server")?;
-        let ((running, mut stop), mut roles) = (watch::channel(false), JoinSet::new());
-        let (metrics, identity) = (Arc::new(Metrics::default()), crate::identity_of_process());
+
+        let (stop_tx, mut stop) = watch::channel(false);
+        let mut roles = JoinSet::new();
+        let metrics = Arc::new(Metrics::default());
+        let identity = crate::identity_of_process();
         spawn_roles(&mut roles, &kv, &nodes.selection, election, &metrics, &stop);
+
         if nodes.count > 0 {
             let role = SimulatedNodes { kv: kv.clone(), nodes: nodes.clone(), metrics: metrics.clone(), running: None };
-            let role = move || role.clone();
-            roles.spawn(replica::run(kv.clone(), role, identity.clone(), election, metrics, stop.clone()));
-            // The API works without nodes, so a start does not fail for them.
+            let new_role = move || role.clone();
+            roles.spawn(replica::run(kv.clone(), new_role, identity.clone(), election, metrics, stop.clone()));
+            // The API works without nodes, so missing nodes do not fail the start.
             let _ = timeout(DURABLE_NODES_WAIT_MAX, wait_for_nodes(&kv, nodes, &identity)).await;
         }
-        if !compact.is_zero() {
+
+        if !compaction_interval.is_zero() {
             roles.spawn(async move {
-                tokio::select! { () = compact_history(kv, compact) => {} _ = stop.changed() => {} }
+                tokio::select! {
+                    () = compact_history(kv, compaction_interval) => {}
+                    _ = stop.changed() => {}
+                }
             });
         }
-        Ok(Self { api, roles, running })
+        Ok(Self { api, roles, stop: stop_tx })
     }
 
-    /// Waits until a role has ended by itself, or the store is no longer this control plane's; returns what has happened.
+    /// Waits until a role has ended by itself, or the store has lost the credentials. Returns the reason.
     pub(super) async fn failed(&mut self) -> String {
-        let replaced = async {
+        let store_lost = async {
             while !self.api.has_lost_its_store().await {
                 sleep(DURABLE_STORE_LOOK).await;
             }
         };
         tokio::select! {
             ended = self.roles.join_next() => format!("a part of the control plane has ended: {ended:?}"),
-            () = replaced => {
+            () = store_lost => {
                 "the store no longer has this control plane's credentials: unless you have revoked them, check that it \
                  runs on its own data".to_owned()
             }
@@ -77,9 +93,11 @@ impl Durable {
 
     /// Lets the leaders resign, so that other processes, or the next start, take over at once.
     pub(super) async fn stop(mut self) {
-        self.running.send_replace(true);
-        // Leases that are not revoked expire.
-        let _ = timeout(REVOKE_MAX * 2, async { while self.roles.join_next().await.is_some() {} }).await;
+        self.stop.send_replace(true);
+
+        // A leader that cannot revoke its lease in time leaves it to expire.
+        let all_ended = async { while self.roles.join_next().await.is_some() {} };
+        let _ = timeout(REVOKE_MAX * 2, all_ended).await;
     }
 }
 
@@ -87,21 +105,26 @@ async fn read(kv: &Etcd, key: &str) -> Result<Page, Error> {
     kv.range(Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision: 0 }).await
 }
 
-/// A cluster keeps the network of its first start: that of the Service `kubernetes`.
-async fn service_network(kv: &Etcd, given: Option<Network>) -> Result<Option<String>> {
-    let found = read(kv, &format!("{}services/default/kubernetes", keys::ROOT)).await.context("read the Services")?;
-    let service = found.items.first().and_then(|item| serde_json::from_slice::<serde_json::Value>(&item.value).ok());
-    let kept = service.and_then(|service| service.text("spec.clusterIP").parse().ok()).map(Network::of_service);
-    if let Some((kept, given)) = kept.zip(given) {
-        ensure!(kept == given, "--service-network {given}: this cluster's Services are in {kept}, which cannot change");
+/// Returns the network of Services. The address of the Service `kubernetes` fixes it at the cluster's first start.
+async fn service_network(kv: &Etcd, given: Option<Network>) -> Result<Option<Network>> {
+    let page = read(kv, &format!("{}services/default/kubernetes", keys::ROOT)).await.context("read the Services")?;
+    let service = page.items.first().and_then(|item| serde_json::from_slice::<serde_json::Value>(&item.value).ok());
+    let stored = service.and_then(|service| service.text("spec.clusterIP").parse().ok()).map(Network::of_service);
+
+    if let Some((stored, given)) = stored.zip(given) {
+        ensure!(
+            stored == given,
+            "--service-network {given}: this cluster's Services are in {stored}, which cannot change"
+        );
     }
-    Ok(kept.or(given).map(|network| network.to_string()))
+    Ok(stored.or(given))
 }
 
 /// Waits until the nodes have registered, or another process runs the simulated nodes.
 async fn wait_for_nodes(kv: &Etcd, nodes: &Nodes, identity: &str) -> Result<(), Error> {
     for name in nodes.names() {
-        while read(kv, &ObjectKey::new(Kind::Node, "", &name).to_string()).await?.items.is_empty() {
+        let key = ObjectKey::new(Kind::Node, "", &name).to_string();
+        while read(kv, &key).await?.items.is_empty() {
             let leader = read(kv, &keys::election(SimulatedNodes::COMPONENT)).await?;
             if leader.items.first().is_some_and(|leader| leader.value != identity.as_bytes()) {
                 return Ok(());
@@ -115,9 +138,11 @@ async fn wait_for_nodes(kv: &Etcd, nodes: &Nodes, identity: &str) -> Result<(), 
 /// Compacts the revisions that are at least one interval old. Several processes may do so: each keeps an interval.
 async fn compact_history(kv: Etcd, interval: Duration) {
     loop {
-        let seen = read(&kv, keys::FORMAT).await;
+        // Any read returns the current revision.
+        let before_sleep = read(&kv, keys::FORMAT).await;
         sleep(interval).await;
-        let Ok(Page { revision, .. }) = seen else { continue };
+
+        let Ok(Page { revision, .. }) = before_sleep else { continue };
         match kv.compact(revision).await {
             Ok(()) | Err(Error::Compacted(_)) => tracing::debug!(revision, "compacted the history"),
             Err(error) => tracing::warn!(revision, %error, "the history was not compacted, and grows until it is"),
@@ -126,6 +151,8 @@ async fn compact_history(kv: Etcd, interval: Duration) {
 }
 
 /// The role `nodes`: runs the fleet while it leads. Two fleets with the same names would take each other's heartbeats.
+///
+/// The fleet reads and writes the store by itself, so this role plans no transactions.
 #[derive(Clone)]
 struct SimulatedNodes {
     kv: Etcd,
@@ -193,7 +220,9 @@ impl ReflectorCache for ElectionOnly {
 
     fn stage(&self, staged: &mut Option<KeyValue>, _: u64, page: Vec<KeyValue>) {
         let key = keys::election(SimulatedNodes::COMPONENT);
-        *staged = page.into_iter().find(|item| item.key == key).or(staged.take());
+        if let Some(election) = page.into_iter().find(|item| item.key == key) {
+            *staged = Some(election);
+        }
     }
 
     fn replace(&mut self, election: Option<KeyValue>, cluster_id: u64, at: Revision) {
@@ -202,8 +231,10 @@ impl ReflectorCache for ElectionOnly {
 
     fn apply(&mut self, batch: Batch) {
         let key = keys::election(SimulatedNodes::COMPONENT);
-        for event in batch.events.into_iter().filter(|event| event.revision() > self.at && *event.key() == key) {
-            self.election = if let WatchEvent::Put(now) = event { Some(now) } else { None };
+        for event in batch.events {
+            if event.revision() > self.at && *event.key() == key {
+                self.election = if let WatchEvent::Put(election) = event { Some(election) } else { None };
+            }
         }
         self.at = self.at.max(batch.through);
     }

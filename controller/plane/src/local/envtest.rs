@@ -1,6 +1,10 @@
-//! Stands in for the programs that controller-runtime's envtest starts. The command `envtest` makes a folder of links,
-//! and under the name `kube-apiserver` this program serves the API without controllers, as those tests expect.
-//! Under `test --envtest` it also injects the faults of a plan, and leaves a record of them.
+//! Stands in for the programs that controller-runtime's envtest starts.
+//!
+//! The command `envtest` makes a folder of links. Under the name `kube-apiserver`, this program serves the API without
+//! controllers, as those tests expect.
+//!
+//! Under `test --envtest` the suite starts the servers, so the tester reaches them only through a folder. The tester
+//! writes a plan of faults there. Each server injects these faults, and writes a record of them when it stops.
 
 use crate::panics;
 use crate::store::Store;
@@ -22,7 +26,7 @@ const EXCHANGE: &str = "MECHI_ENVTEST_FAULTS";
 
 const PLAN: &str = "plan";
 
-/// What a server has seen and done.
+/// The injected faults, the trace and any panic of one server, or of all servers of a suite.
 #[derive(Default, Deserialize, Serialize)]
 pub(super) struct Record {
     pub(super) faults: Vec<Injected>,
@@ -67,25 +71,31 @@ pub struct KubeApiserver {
 }
 
 impl KubeApiserver {
+    /// Serves the API until `stop` changes.
     pub async fn run(self, mut stop: watch::Receiver<bool>) -> Result<()> {
-        let (chain, key) = (self.cert_dir.join("apiserver.crt"), self.cert_dir.join("apiserver.key"));
+        let chain = self.cert_dir.join("apiserver.crt");
+        let key = self.cert_dir.join("apiserver.key");
         let credentials = Credentials::read(&chain, &key, Some(&self.client_ca_file))?;
         let address = SocketAddr::new(self.bind_address, self.secure_port);
         let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
+
         let mut options = Options::default();
         options.service_network = self.service_cluster_ip_range;
         options.admits_service_accounts = !self.disable_admission_plugins.iter().any(|name| name == "ServiceAccount");
         let exchange = std::env::var_os(EXCHANGE).map(PathBuf::from);
-        if let Some(path) = exchange.as_ref().map(|folder| folder.join(PLAN)) {
+        if let Some(folder) = &exchange {
+            let path = folder.join(PLAN);
             let plan = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
             options.faults = Faults::of(Program::Suite, serde_json::from_slice(&plan)?);
         }
+
         let api = ApiServer::start(Store::at(self.etcd_servers).open()?, options).await?;
         tracing::info!(%address, "serves the API without controllers");
         tokio::select! {
             () = api.clone().serve(socket, credentials) => {}
             _ = stop.changed() => {}
         }
+
         let Some(folder) = exchange else { return Ok(()) };
         let record = Record { faults: api.faults.injected(), trace: api.faults.trace(), panic: panics::take() };
         replace(&folder.join(format!("{}.json", std::process::id())), &serde_json::to_string(&record)?)
@@ -114,36 +124,41 @@ pub(super) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static s
 
 /// Joins the records of all servers that have stopped; `None` if there is none.
 pub(super) fn collect(folder: &Path) -> Result<Option<Record>> {
-    let mut all = None;
+    let mut joined: Option<Record> = None;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "json") {
-            let (one, all): (Record, &mut Record) =
-                (serde_json::from_slice(&std::fs::read(path)?)?, all.get_or_insert_default());
-            all.faults.extend(one.faults);
-            all.trace.extend(one.trace);
-            all.panic = all.panic.take().or(one.panic);
+        if path.extension().is_none_or(|extension| extension != "json") {
+            continue;
         }
+
+        let record: Record = serde_json::from_slice(&std::fs::read(path)?)?;
+        let joined = joined.get_or_insert_default();
+        joined.faults.extend(record.faults);
+        joined.trace.extend(record.trace);
+        joined.panic = joined.panic.take().or(record.panic);
     }
-    Ok(all)
+    Ok(joined)
 }
 
 fn make_links(folder: &Path) -> Result<()> {
-    let own = std::env::current_exe().context("find this program")?;
+    let this_program = std::env::current_exe().context("find this program")?;
     let store = find_program("mechi").context("the program mechi is neither beside this one nor in PATH")?;
     std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
+
+    make_link(&folder.join("etcd"), &store)?;
+    make_link(&folder.join(NAME), &this_program)?;
     // Only some suites need kubectl.
-    for (name, target) in [("etcd", Some(store)), (NAME, Some(own.clone())), ("kubectl", find_program("kubectl"))] {
-        let (Some(target), link) = (target, folder.join(name)) else { continue };
-        if link.canonicalize().ok().as_ref() != Some(&target) {
-            ensure!(
-                link.symlink_metadata().is_err(),
-                "{} exists already, and is not {}",
-                link.display(),
-                target.display()
-            );
-            std::os::unix::fs::symlink(&target, &link).with_context(|| format!("create {}", link.display()))?;
-        }
+    if let Some(kubectl) = find_program("kubectl") {
+        make_link(&folder.join("kubectl"), &kubectl)?;
     }
     Ok(())
+}
+
+/// Creates a link unless it exists. It replaces no other file, since the folder may hold envtest's real programs.
+fn make_link(link: &Path, target: &Path) -> Result<()> {
+    if link.canonicalize().is_ok_and(|existing| existing == target) {
+        return Ok(());
+    }
+    ensure!(link.symlink_metadata().is_err(), "{} exists already, and is not {}", link.display(), target.display());
+    std::os::unix::fs::symlink(target, link).with_context(|| format!("create {}", link.display()))
 }

@@ -1,9 +1,15 @@
 //! The files of `up` and `test`: kubeconfigs, and the folder of `--data-dir`.
+//!
+//! The user names these paths, and a mistake must not destroy a real cluster's kubeconfig or fill a foreign folder. So
+//! an existing file or folder is only changed if its content shows that a control plane wrote it.
 
+use super::members::PLAN;
 use anyhow::{Context as _, Result, bail, ensure};
 use mechi_kubernetes::yaml;
 use mechi_model::json::Json;
 use mechi_node::files::{replace, try_lock};
+use serde_json::Value;
+use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write as _};
 use std::net::SocketAddr;
@@ -12,6 +18,9 @@ use std::path::{Path, PathBuf};
 
 /// Marks a folder as a control plane's, and keeps a second `up` out of it.
 const LOCK: &str = "mechi-control.lock";
+
+/// Holds the API's address. It is written once the store serves, so it also proves that the folder had a store.
+const ADDRESS: &str = "address";
 
 /// Writes a file that only its owner can read. It never replaces one, which may be the user's own kubeconfig.
 pub(super) fn write_new(path: &Path, text: &str) -> Result<()> {
@@ -25,28 +34,36 @@ pub(super) fn write_new(path: &Path, text: &str) -> Result<()> {
     file.and_then(|mut file| file.write_all(text.as_bytes())).with_context(|| format!("create {}", path.display()))
 }
 
-/// Writes a kubeconfig that outlives this process. An existing one is only updated, and only if an earlier start wrote
-/// it, so that what the user has added stays. With `is_own`, any other file is replaced.
-pub(super) fn keep_kubeconfig(path: &Path, text: &str, is_own: bool) -> Result<()> {
-    let old = match std::fs::read(path) {
+/// Writes a kubeconfig that outlives this process.
+///
+/// In the file of an earlier start, only the cluster's entry is updated, so the user's additions stay. Any other file
+/// is an error, unless `may_replace` is set.
+pub(super) fn keep_kubeconfig(path: &Path, text: &str, may_replace: bool) -> Result<()> {
+    let old_bytes = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return replace(path, text),
-        old => old.with_context(|| format!("read {}", path.display()))?,
+        read => read.with_context(|| format!("read {}", path.display()))?,
     };
-    let (mut old, new) = (yaml::to_json(&old).unwrap_or_default(), serde_json::from_str::<serde_json::Value>(text)?);
-    let (cluster, user) = (&new["clusters"][0], &new["users"][0]);
-    let is_earlier = old.items("users").iter().any(|one| one.at("user.token") == user.at("user.token"));
-    match old.items_mut("clusters").iter_mut().find(|one| is_earlier && one["name"] == cluster["name"]) {
-        Some(same) if same == cluster => Ok(()),
-        Some(moved) => {
-            cluster.clone_into(moved);
+    let mut old = yaml::to_json(&old_bytes).unwrap_or_default();
+    let new: Value = serde_json::from_str(text)?;
+
+    // The administrator's token persists in the store, so it identifies this control plane.
+    let token = new["users"][0].at("user.token");
+    let has_token = old.items("users").iter().any(|user| user.at("user.token") == token);
+    let new_cluster = &new["clusters"][0];
+    let old_cluster = old.items_mut("clusters").iter_mut().find(|cluster| cluster["name"] == new_cluster["name"]);
+
+    match old_cluster.filter(|_| has_token) {
+        Some(old_cluster) if old_cluster == new_cluster => Ok(()),
+        Some(old_cluster) => {
+            new_cluster.clone_into(old_cluster);
             replace(path, &format!("{old:#}\n"))
         }
-        None if is_own => replace(path, text),
+        None if may_replace => replace(path, text),
         None => bail!("{} exists, and is not this control plane's kubeconfig: name another file", path.display()),
     }
 }
 
-/// The folder of `--data-dir`.
+/// The locked folder of `--data-dir`.
 pub(super) struct DataDir {
     path: PathBuf,
     _lock: File,
@@ -55,27 +72,38 @@ pub(super) struct DataDir {
 impl DataDir {
     /// Creates the folder if necessary, and locks it.
     ///
-    /// - Errors: it holds something else, or is in use.
-    pub(super) fn open(path: &Path) -> Result<Self> {
-        let (path, shown) = (std::path::absolute(path)?, path.display());
+    /// # Errors
+    ///
+    /// The folder holds another program's files, is in use, or has lost its store.
+    pub(super) fn open(given: &Path) -> Result<Self> {
+        let shown = given.display();
+        let path = std::path::absolute(given)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&path).with_context(|| format!("create {shown}"))?;
-        let names = std::fs::read_dir(&path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
-        let names: Vec<_> = names.with_context(|| format!("list {shown}"))?;
-        let has_store = path.join("store").join(super::members::PLAN).exists();
-        let is_own =
-            has_store || names.iter().any(|name| name == LOCK) || names.iter().all(|name| name == "lost+found");
-        ensure!(is_own, "{shown} is not empty, and not the --data-dir of a control plane: name another folder");
+
+        let names = file_names(&path).with_context(|| format!("list {shown}"))?;
+        let store = path.join("store");
+        let has_store = store.join(PLAN).exists();
+        let is_own = has_store || names.iter().any(|name| name == LOCK);
+        let is_empty = names.iter().all(|name| name == "lost+found");
+        ensure!(
+            is_own || is_empty,
+            "{shown} is not empty, and not the --data-dir of a control plane: name another folder"
+        );
+
         let lock = try_lock(&path.join(LOCK))?.with_context(|| {
             format!("another `mechi-control up` uses {shown}; a second API server takes its --endpoints instead")
         })?;
-        let folder = Self { path, _lock: lock };
+
         // A new store would silently be another cluster.
-        ensure!(
-            !folder.path.join("address").try_exists()? || has_store,
-            "{} is missing: put it back, or name a new --data-dir, with --restore for a backup",
-            if folder.store().exists() { folder.store().join(super::members::PLAN) } else { folder.store() }.display()
-        );
-        Ok(folder)
+        let had_store = path.join(ADDRESS).try_exists()?;
+        if had_store && !has_store {
+            let missing = if store.exists() { store.join(PLAN) } else { store };
+            bail!(
+                "{} is missing: put it back, or name a new --data-dir, with --restore for a backup",
+                missing.display()
+            );
+        }
+        Ok(Self { path, _lock: lock })
     }
 
     pub(super) fn store(&self) -> PathBuf {
@@ -86,19 +114,24 @@ impl DataDir {
         self.path.join("kubeconfig")
     }
 
-    /// The API's address at the last start.
+    /// Returns the API's address at the last start.
     pub(super) fn address(&self) -> Result<Option<SocketAddr>> {
-        let path = self.path.join("address");
-        let read = || match std::fs::read_to_string(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => anyhow::Ok(None),
-            text => Ok(Some(text?.trim().parse()?)),
+        let path = self.path.join(ADDRESS);
+        let context = || format!("read {}; --listen replaces it", path.display());
+        let text = match std::fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(context)?,
         };
-        read().with_context(|| format!("read {}; --listen replaces it", path.display()))
+        Ok(Some(text.trim().parse::<SocketAddr>().with_context(context)?))
     }
 
     /// Records how clients reach the API and the store.
     pub(super) fn record(&self, address: SocketAddr, endpoints: &[String]) -> Result<()> {
-        replace(&self.path.join("address"), &format!("{address}\n"))?;
+        replace(&self.path.join(ADDRESS), &format!("{address}\n"))?;
         replace(&self.path.join("endpoints"), &format!("{}\n", endpoints.join(",")))
     }
+}
+
+fn file_names(folder: &Path) -> std::io::Result<Vec<OsString>> {
+    std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect()
 }

@@ -1,4 +1,7 @@
 //! Audits every revision of the store in memory, and compacts the old ones afterwards.
+//!
+//! One type does both, so that compaction never overtakes the auditor. If the auditor panics, a new one starts from
+//! the current state, and the violations found so far still count.
 
 use crate::limits::REVISIONS_KEPT;
 use anyhow::Result;
@@ -9,8 +12,9 @@ use mechi_reconcile::audit::Auditor;
 pub(super) struct History {
     kv: Local,
     auditor: Auditor,
+    /// The auditor has seen all revisions up to this one.
     audited: Revision,
-    /// Those that an auditor had found before its panic.
+    /// The number of violations that earlier auditors found before they panicked.
     earlier_violations: usize,
 }
 
@@ -22,26 +26,31 @@ impl History {
     /// Checks the new revisions, and logs each violation.
     pub(super) fn audit(&mut self) -> Result<()> {
         let batch = self.kv.with(|store| store.events(&ALL, &ALL, self.audited + 1, usize::MAX))?;
-        let known = self.auditor.findings().len();
+        let logged_count = self.auditor.findings().len();
         let through = batch.through;
         if crate::panics::caught("auditor", || self.auditor.see(batch)).is_none() {
-            return self.restart();
+            return self.restart_auditor();
         }
-        for finding in &self.auditor.findings()[known..] {
+
+        for finding in &self.auditor.findings()[logged_count..] {
             tracing::error!(%finding, "the auditor found a violation");
         }
         self.audited = through;
-        // In steps, since a compaction visits every key.
-        self.kv.with(|store| store.compact((self.audited / REVISIONS_KEPT - 1) * REVISIONS_KEPT));
+
+        // A compaction visits every key, so the compacted revision advances only in large steps.
+        let compacted = (self.audited / REVISIONS_KEPT - 1) * REVISIONS_KEPT;
+        self.kv.with(|store| store.compact(compacted));
         Ok(())
     }
 
-    /// Goes on from the current state, which is taken as given.
-    fn restart(&mut self) -> Result<()> {
+    /// Replaces the auditor with one that accepts the current state as correct.
+    fn restart_auditor(&mut self) -> Result<()> {
         let page = self.kv.with(|store| store.range(&Range { key: ALL, end: ALL, ..Range::default() }))?;
-        (self.earlier_violations, self.audited) = (self.violations(), page.revision);
-        let begun = crate::panics::caught("auditor", || Auditor::begin(1, page.items, page.revision));
-        self.auditor = begun.unwrap_or_default();
+        self.earlier_violations = self.violations();
+        self.audited = page.revision;
+
+        let auditor = crate::panics::caught("auditor", || Auditor::begin(1, page.items, page.revision));
+        self.auditor = auditor.unwrap_or_default();
         Ok(())
     }
 
@@ -50,6 +59,7 @@ impl History {
     }
 
     pub(super) fn summary(&self) -> String {
-        format!("the auditor checked {} revisions; violations: {}", self.auditor.looked_at().0, self.violations())
+        let revision_count = self.auditor.looked_at().0;
+        format!("the auditor checked {revision_count} revisions; violations: {}", self.violations())
     }
 }

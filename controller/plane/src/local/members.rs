@@ -1,6 +1,7 @@
 //! The store of `up --data-dir`: `mechi local`, which starts the members and restarts one that exits.
 //!
 //! The members have no authentication, so they listen only on Unix sockets, in a folder that no other user can enter.
+//! `mechi local` stops when its standard input closes, so the members end with `up`, even if `up` is killed.
 
 use crate::limits::{MEMBERS_RESTART_PAUSE, MEMBERS_START_MAX, MEMBERS_STOP_MAX};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,56 +16,53 @@ use tokio::time::{sleep, timeout};
 /// The file that marks the folder of `mechi local`.
 pub(super) const PLAN: &str = "mechi-local.json";
 
+/// Parts of the lines in which `mechi local` reports a problem during its start. The other lines list the members.
+const PROBLEM_MARKERS: [&str; 3] = [" ended (", " says: ", " has no data: "];
+
+/// A running `mechi local`.
 pub(super) struct Members {
+    pub(super) endpoints: Vec<String>,
     child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
+    output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Members {
-    /// Starts the members in a folder, and returns their endpoints once all serve. Without `count`, a new cluster has
-    /// one member.
-    pub(super) async fn start(folder: &Path, count: Option<u8>, restore: Option<&Path>) -> Result<(Self, Vec<String>)> {
+    /// Starts the members in a folder, and returns once they serve. Without `count`, a new cluster has one member.
+    pub(super) async fn start(folder: &Path, count: Option<u8>, restore: Option<&Path>) -> Result<Self> {
         let program = find_program("mechi").context("the program mechi is neither beside this one nor in PATH")?;
-        let mut command = Command::new(&program);
-        command.args(["local", "--with-parent", "--sockets", "--dir"]).arg(folder);
-        command.args(restore.iter().flat_map(|file| [Path::new("--restore"), file]));
-        if folder.join(PLAN).try_exists()? {
-            command.args(count.map(|count| format!("--members={count}")));
-        } else {
-            command.args(["--base-port=0".to_owned(), format!("--members={}", count.unwrap_or(1))]);
-        }
-        // These variables configure a single member, and its ports or directory would be those of all.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_")) {
-            command.env_remove(name);
-        }
-        // In a group of its own it misses Ctrl-C, so the leaders can still resign.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
-        let started = timeout(MEMBERS_START_MAX, async {
+        let mut command = local_command(&program, folder, count, restore)?;
+
+        let start = async {
             wait_until_free(folder).await?;
-            let mut child = command.spawn().with_context(|| format!("run {}", program.display()))?;
-            let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-            while let Some(line) = lines.next_line().await? {
-                if let Some((_, endpoints)) = line.split_once("ETCDCTL_ENDPOINTS=") {
-                    // The folder's path may have a comma.
-                    let paths = endpoints.trim_start_matches("unix://").split(",unix://");
-                    let endpoints: Vec<String> = paths.map(|path| format!("unix://{path}")).collect();
-                    forget_ports(&endpoints).await.context("move a member that is down from its port to a socket")?;
-                    return Ok((Self { child, lines }, endpoints));
-                }
-                // The other lines are its table of members.
-                if [" ended (", " says: ", " has no data: "].iter().any(|part| line.contains(part)) {
-                    tracing::warn!("{line}");
-                }
-            }
-            bail!("`mechi local` has ended ({})", child.wait().await?)
-        });
-        let started = started.await.with_context(|| format!("they do not serve after {MEMBERS_START_MAX:?}"));
-        started.and_then(|started| started).with_context(|| format!("start the members in {}", folder.display()))
+            let child = command.spawn().with_context(|| format!("run {}", program.display()))?;
+            Self::wait_until_serving(child).await
+        };
+        let started = match timeout(MEMBERS_START_MAX, start).await {
+            Ok(started) => started,
+            Err(elapsed) => Err(elapsed).context(format!("they do not serve after {MEMBERS_START_MAX:?}")),
+        };
+        started.with_context(|| format!("start the members in {}", folder.display()))
     }
 
-    /// Logs what happens to the members, until `mechi local` ends.
-    pub(super) async fn ended(&mut self) {
-        while let Ok(Some(line)) = self.lines.next_line().await {
+    /// Reads the output of `mechi local` until it names the endpoints.
+    async fn wait_until_serving(mut child: Child) -> Result<Self> {
+        let mut output = BufReader::new(child.stdout.take().expect("the output is piped")).lines();
+        while let Some(line) = output.next_line().await? {
+            if let Some((_, list)) = line.split_once("ETCDCTL_ENDPOINTS=") {
+                let endpoints = split_endpoints(list);
+                move_to_sockets(&endpoints).await.context("move a member that is down from its port to a socket")?;
+                return Ok(Self { endpoints, child, output });
+            }
+            if PROBLEM_MARKERS.iter().any(|marker| line.contains(marker)) {
+                tracing::warn!("{line}");
+            }
+        }
+        bail!("`mechi local` has ended ({})", child.wait().await?)
+    }
+
+    /// Logs the exits and restarts of members, until `mechi local` itself exits.
+    pub(super) async fn log_until_exit(&mut self) {
+        while let Ok(Some(line)) = self.output.next_line().await {
             if !line.is_empty() && !line.starts_with("Ctrl-C") {
                 tracing::warn!("{line}");
             }
@@ -74,26 +72,63 @@ impl Members {
     pub(super) async fn stop(mut self) -> Result<()> {
         drop(self.child.stdin.take());
         let status = timeout(MEMBERS_STOP_MAX, self.child.wait()).await.context("the members have not stopped")??;
-        if status.success() { Ok(()) } else { bail!("`mechi local` has ended ({status})") }
+        ensure!(status.success(), "`mechi local` has ended ({status})");
+        Ok(())
     }
 }
 
-/// Members of version 0.2.0 had ports, and each publishes its socket at its next start. This does so for one that is
-/// down: the others would go on sending their log to its port, at which any user can listen.
-async fn forget_ports(endpoints: &[String]) -> Result<()> {
+fn local_command(program: &Path, folder: &Path, count: Option<u8>, restore: Option<&Path>) -> Result<Command> {
+    let mut command = Command::new(program);
+    command.args(["local", "--with-parent", "--sockets", "--dir"]).arg(folder);
+    if let Some(snapshot) = restore {
+        command.arg("--restore").arg(snapshot);
+    }
+
+    let is_new_cluster = !folder.join(PLAN).try_exists()?;
+    if is_new_cluster {
+        command.arg("--base-port=0").arg(format!("--members={}", count.unwrap_or(1)));
+    } else if let Some(count) = count {
+        command.arg(format!("--members={count}"));
+    }
+
+    // These variables configure a single member. All members would inherit its ports or its directory.
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"ETCD_") {
+            command.env_remove(name);
+        }
+    }
+
+    // In its own process group the store gets no Ctrl-C, so the leaders can still resign.
+    command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
+    Ok(command)
+}
+
+/// Splits a list of Unix sockets, whose paths may contain commas.
+fn split_endpoints(list: &str) -> Vec<String> {
+    let paths = list.trim_start_matches("unix://").split(",unix://");
+    paths.map(|path| format!("unix://{path}")).collect()
+}
+
+/// Replaces the TCP peer URLs that a folder of version 0.2.0 has with sockets.
+///
+/// A running member has done this itself. For a member that is down, the leader would go on sending its log to the old
+/// port, on which any user can listen.
+async fn move_to_sockets(endpoints: &[String]) -> Result<()> {
     let client = Client::lazy(Config::new(endpoints.to_vec()).request_timeout(MEMBERS_START_MAX))?;
     for member in client.member_list(true).await?.members {
         if member.peer_ur_ls.iter().any(|url| !url.starts_with("unix:")) {
-            let remedy =
-                || format!("member {:x} has never started: start it with version 0.2.0, or remove it", member.id);
-            ensure!(!member.name.is_empty(), remedy());
+            ensure!(
+                !member.name.is_empty(),
+                "member {:x} has never started: start it with version 0.2.0, or remove it",
+                member.id
+            );
             client.member_update(member.id, vec![format!("unix://{}.peer", member.name)]).await?;
         }
     }
     Ok(())
 }
 
-/// After `up` was killed, its members need a moment to stop.
+/// Waits until the folder is unlocked. The members of an `up` that was killed need a moment to stop.
 async fn wait_until_free(folder: &Path) -> Result<()> {
     let lock = folder.join("lock");
     while lock.try_exists()? && try_lock(&lock)?.is_none() {

@@ -1,4 +1,6 @@
 //! The commands that talk to a control plane of `up` or `test`: `failing`, `advance` and `kill-node`.
+//!
+//! Each is one request to a route under `/mechi/`, which the API server has beside those of Kubernetes.
 
 use crate::limits::{REASON_COLUMNS_MAX, REMOTE_ANSWER_MAX, REMOTE_BYTES_MAX};
 use anyhow::{Context as _, Result};
@@ -28,72 +30,109 @@ impl Remote {
         Self { kubeconfig: Some(kubeconfig) }
     }
 
-    /// What `failing` prints.
+    /// Returns the table that `failing` prints.
     pub(super) async fn failing_table(&self) -> Result<String> {
         Ok(table(self.send("GET", "failing").await?.items("items")))
-    }
-
-    async fn send(&self, method: &str, path: &str) -> Result<Value> {
-        let kubeconfig = Kubeconfig::named(self.kubeconfig.clone()).or_else(Kubeconfig::in_home);
-        let kubeconfig =
-            kubeconfig.context("set KUBECONFIG or --kubeconfig to the path that `mechi-control up` printed")?;
-        Client::read(&kubeconfig)?.ask(method, &format!("/mechi/{path}"), REMOTE_ANSWER_MAX, REMOTE_BYTES_MAX).await
     }
 
     /// Prints the objects that are not in their desired state. Returns whether there are any.
     pub async fn failing(&self, output: Output) -> Result<bool> {
         let answer = self.send("GET", "failing").await?;
-        let text = match (output, answer.items("items")) {
-            (Output::Json, _) => format!("{answer:#}\n"),
-            (Output::Table, items) => table(items),
+        let objects = answer.items("items");
+
+        let text = match output {
+            Output::Json => format!("{answer:#}\n"),
+            Output::Table => table(objects),
         };
         std::io::stdout().write_all(text.as_bytes())?;
-        Ok(!answer.items("items").is_empty())
+        Ok(!objects.is_empty())
     }
 
+    /// Moves the control plane's clock forward, and prints its new time.
     pub async fn advance(&self, seconds: u64) -> Result<()> {
         let answer = self.send("POST", &format!("clock?seconds={seconds}")).await?;
         Ok(writeln!(std::io::stdout(), "{}", answer.text("now"))?)
     }
 
+    /// Stops the heartbeat of a simulated node.
     pub async fn kill_node(&self, name: &str) -> Result<()> {
-        self.send("POST", &format!("dead-nodes/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).await.map(drop)
+        self.send("POST", &format!("dead-nodes/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).await?;
+        Ok(())
+    }
+
+    async fn send(&self, method: &str, path: &str) -> Result<Value> {
+        let kubeconfig = Kubeconfig::named(self.kubeconfig.clone())
+            .or_else(Kubeconfig::in_home)
+            .context("set KUBECONFIG or --kubeconfig to the path that `mechi-control up` printed")?;
+        Client::read(&kubeconfig)?.ask(method, &format!("/mechi/{path}"), REMOTE_ANSWER_MAX, REMOTE_BYTES_MAX).await
     }
 }
 
-fn table(items: &[Value]) -> String {
-    if items.is_empty() {
+/// A line of the table of `failing`.
+struct Row {
+    cells: [String; 5],
+    /// The last log lines of a crashing pod, which are printed below the cells.
+    log: Vec<String>,
+}
+
+impl Row {
+    fn header() -> Self {
+        Self { cells: ["NAMESPACE", "OBJECT", "FOR", "REASON", "NEXT STEP"].map(str::to_owned), log: Vec::new() }
+    }
+
+    fn from_object(object: &Value) -> Self {
+        let namespace = match object.text("namespace") {
+            "" => "-",
+            name => name,
+        };
+        let duration = shown_duration(object.int("seconds"));
+        Self {
+            cells: [namespace, object.text("object"), &duration, object.text("reason"), object.text("next")]
+                .map(printable),
+            log: object.texts("log").into_iter().map(printable).collect(),
+        }
+    }
+}
+
+fn table(objects: &[Value]) -> String {
+    if objects.is_empty() {
         return "All objects are in their desired state.\n".to_owned();
     }
-    let row = |item: &Value| {
-        let namespace = Some(item.text("namespace")).filter(|name| !name.is_empty()).unwrap_or("-");
-        // A controller's message must not steer the terminal.
-        [namespace, item.text("object"), &shown_duration(item.int("seconds")), item.text("reason"), item.text("next")]
-            .map(|cell| cell.replace(char::is_control, " "))
-    };
-    let rows: Vec<[String; 5]> = [["NAMESPACE", "OBJECT", "FOR", "REASON", "NEXT STEP"].map(str::to_owned)]
-        .into_iter()
-        .chain(items.iter().map(row))
-        .collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let mut rows = vec![Row::header()];
+    rows.extend(objects.iter().map(Row::from_object));
+
+    // One long reason must not widen all rows. The last column needs no padding.
+    let width = |column: usize| rows.iter().map(|row| row.cells[column].chars().count()).max().unwrap_or(0);
     let widths = [width(0), width(1), width(2), width(3).min(REASON_COLUMNS_MAX), 0];
-    let line = |row: &[String; 5]| {
-        let padded = row
-            .iter()
-            .zip(widths)
-            .map(|(cell, width)| cell.clone() + &" ".repeat(width.saturating_sub(cell.chars().count())));
-        padded.collect::<Vec<_>>().join("   ") + "\n"
-    };
-    let log = |item: &Value| -> String {
-        item.texts("log").iter().map(|line| format!("    | {}\n", line.replace(char::is_control, " "))).collect()
-    };
-    let logs = [String::new()].into_iter().chain(items.iter().map(log));
-    rows.iter().zip(logs).map(|(row, log)| line(row) + &log).collect()
+
+    let mut lines = Vec::new();
+    for row in &rows {
+        let cells: Vec<String> = row.cells.iter().zip(widths).map(|(cell, width)| padded(cell, width)).collect();
+        lines.push(cells.join("   "));
+        lines.extend(row.log.iter().map(|line| format!("    | {line}")));
+    }
+    lines.join("\n") + "\n"
+}
+
+/// Pads a cell with spaces. The server's response decides the width, and `format!` panics at a very large one.
+fn padded(cell: &str, width: usize) -> String {
+    cell.to_owned() + &" ".repeat(width.saturating_sub(cell.chars().count()))
+}
+
+/// Replaces control characters, so that a controller's message or a pod's log cannot steer the terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// Parses a duration such as `90s`, `5m` or `2h` into seconds.
 pub fn seconds(text: &str) -> Result<u64, String> {
-    let parse = |(unit, seconds): (char, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds);
-    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
-    units.into_iter().find_map(parse).ok_or_else(|| "expected a whole number with s, m, h or d".to_owned())
+    for (unit, unit_seconds) in [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)] {
+        if let Some(number) = text.strip_suffix(unit)
+            && let Ok(count) = number.parse::<u64>()
+            && let Some(seconds) = count.checked_mul(unit_seconds)
+        {
+            return Ok(seconds);
+        }
+    }
+    Err("expected a whole number with s, m, h or d".to_owned())
 }

@@ -1,4 +1,8 @@
 //! The command `up`: runs a control plane until it is stopped.
+//!
+//! The objects are in memory, in a Mechi that `up` runs in `--data-dir`, or in the store of `--endpoints`. The parts
+//! start in the order store, control plane, real node, and stop in reverse, since each needs the earlier ones to end
+//! cleanly. Standard output gets one line, the path of the kubeconfig, and scripts wait for it.
 
 use super::durable::Durable;
 use super::files::{DataDir, keep_kubeconfig, write_new};
@@ -12,7 +16,7 @@ use crate::store::Store;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use mechi_apiserver::faults::TESTED_USER;
 use mechi_apiserver::{Credentials, SERVICE_NETWORK};
-use mechi_node::{Kubeconfig, Node};
+use mechi_node::{Kubeconfig, Network, Node};
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -85,85 +89,85 @@ pub struct Up {
     pub election: Election,
 }
 
-/// Takes the path of the kubeconfig. It is dropped when the control plane has ended.
+/// Tells the real node the path of the kubeconfig. The channel closes when the control plane has ended.
 type Ready = watch::Sender<Option<PathBuf>>;
 
 impl Up {
-    /// Returns whether the auditor found no violation.
-    pub async fn run(self, mut stop: watch::Receiver<bool>) -> Result<bool> {
-        let (ready, mut kubeconfig) = watch::channel(None);
+    /// Runs until `stop` is set. Returns whether the auditor found no violation; it only checks a store in memory.
+    pub async fn run(self, stop: watch::Receiver<bool>) -> Result<bool> {
+        let (ready, kubeconfig) = watch::channel(None);
         if !self.real_node {
-            return self.plane(ready, stop).await;
+            return self.run_plane(ready, stop).await;
         }
+
         let mut node = self.node.clone();
         node.node_dir = node.node_dir.or(self.data_dir.as_ref().map(|folder| folder.join("node")));
-        // An existing cluster tells its network later.
-        let is_new =
-            !self.store.has_endpoints() && !self.data_dir.as_ref().is_some_and(|one| one.join("store").exists());
-        node.check(self.addresses.service_network.or(is_new.then(|| SERVICE_NETWORK.parse()).transpose()?)).await?;
+        node.check(self.known_service_network()?).await?;
+
+        // The control plane outlasts the node, whose pods may need it while they stop.
         let (node_ended, plane_stop) = watch::channel(false);
         let node = async {
-            let path = tokio::select! {
-                path = kubeconfig.wait_for(Option::is_some) => path.ok().and_then(|path| path.clone()),
-                _ = stop.wait_for(|is_stopped| *is_stopped) => None,
-            };
-            let stop = async {
-                tokio::select! { _ = kubeconfig.wait_for(|_| false) => {} _ = stop.wait_for(|is| *is) => {} }
-            };
-            let ran = if path.is_some() {
-                node.run(path.map(Kubeconfig::at).as_ref(), stop, crate::log::print).await
-            } else {
-                Ok(())
-            };
-            // The control plane outlasts the node, whose pods may need it while they stop.
+            let outcome = run_node(node, kubeconfig, stop).await;
             node_ended.send_replace(true);
-            ran
+            outcome
         };
-        match tokio::join!(self.plane(ready, plane_stop), node) {
+        match tokio::join!(self.run_plane(ready, plane_stop), node) {
             (Err(plane), Err(node)) => Err(anyhow!("{plane:#}; {node:#}")),
             (plane, node) => node.and(plane),
         }
     }
 
-    async fn plane(self, ready: Ready, stop: watch::Receiver<bool>) -> Result<bool> {
+    /// Returns the network of Services, unless only the store of an existing cluster knows it.
+    fn known_service_network(&self) -> Result<Option<Network>> {
+        let has_own_store = self.data_dir.as_ref().is_some_and(|folder| folder.join("store").exists());
+        let is_new_cluster = !has_own_store && !self.store.has_endpoints();
+        match self.addresses.service_network {
+            None if is_new_cluster => Ok(Some(SERVICE_NETWORK.parse()?)),
+            given => Ok(given),
+        }
+    }
+
+    async fn run_plane(self, ready: Ready, stop: watch::Receiver<bool>) -> Result<bool> {
         let folder = self.data_dir.as_deref().map(DataDir::open).transpose()?;
-        let address = match (self.listen, &folder) {
-            (None, Some(folder)) => folder.address()?,
-            (given, _) => given,
+        let address = self.listen_address(folder.as_ref())?;
+        let credentials = self.given_credentials()?;
+        if folder.is_none() && !self.store.has_endpoints() {
+            return self.run_in_memory(address, credentials, &ready, stop).await;
+        }
+
+        let socket = TcpListener::bind(address)
+            .await
+            .with_context(|| format!("listen on {address} (--listen names another address)"))?;
+        match folder {
+            Some(folder) => self.run_with_members(&folder, socket, credentials, &ready, stop).await?,
+            None => self.run_on_store(None, socket, credentials, &ready, stop).await?,
+        }
+        Ok(true)
+    }
+
+    /// Chooses the API's address. A `--data-dir` keeps that of its last start, so that old kubeconfigs work.
+    fn listen_address(&self, folder: Option<&DataDir>) -> Result<SocketAddr> {
+        let address = match (self.listen, folder) {
+            (Some(given), _) => given,
+            (None, Some(folder)) => folder.address()?.unwrap_or(ANY_PORT),
+            (None, None) => ANY_PORT,
         };
-        let address = address.unwrap_or(ANY_PORT);
+
+        let serves_other_machines = self.client_ca.is_some() || self.addresses.advertise_address.is_some();
         ensure!(
-            address.ip().is_loopback() || self.client_ca.is_some() || self.addresses.advertise_address.is_some(),
+            address.ip().is_loopback() || serves_other_machines,
             "--listen {address} is not a loopback address, so it needs --tls-cert, --tls-key and --client-ca, or \
              --advertise-address"
         );
-        let files = self.tls_cert.as_ref().zip(self.tls_key.as_ref());
-        let credentials =
-            files.map(|(chain, key)| Credentials::read(chain, key, self.client_ca.as_deref())).transpose()?;
-        if folder.is_none() && !self.store.has_endpoints() {
-            return self.in_memory(address, credentials, &ready, stop).await;
-        }
-        let socket = TcpListener::bind(address).await;
-        let socket = socket.with_context(|| format!("listen on {address} (--listen names another address)"))?;
-        let Some(folder) = folder else {
-            return self.durable(None, socket, credentials, &ready, stop).await.map(|()| true);
-        };
-        let mut stopped = stop.clone();
-        let (mut members, endpoints) = tokio::select! {
-            started = async { Members::start(&folder.store(), self.members, self.restore.as_deref()).await } => started?,
-            _ = stopped.changed() => return Ok(true),
-        };
-        folder.record(socket.local_addr()?, &endpoints)?;
-        tracing::info!(endpoints = endpoints.join(","), "the store serves");
-        let up = Self { store: Store::at(endpoints), ..self };
-        let ran = tokio::select! {
-            ran = up.durable(Some(&folder), socket, credentials, &ready, stop) => ran,
-            () = members.ended() => Err(anyhow!("the store in {} has ended", folder.store().display())),
-        };
-        ran.and(members.stop().await).map(|()| true)
+        Ok(address)
     }
 
-    async fn in_memory(
+    fn given_credentials(&self) -> Result<Option<Credentials>> {
+        let (Some(chain), Some(key)) = (&self.tls_cert, &self.tls_key) else { return Ok(None) };
+        Ok(Some(Credentials::read(chain, key, self.client_ca.as_deref())?))
+    }
+
+    async fn run_in_memory(
         &self,
         address: SocketAddr,
         credentials: Option<Credentials>,
@@ -171,19 +175,49 @@ impl Up {
         mut stop: watch::Receiver<bool>,
     ) -> Result<bool> {
         let mut plane = Plane::start(&self.nodes, address, self.addresses, credentials, Default::default()).await?;
+
+        // The credentials end with this process, so the kubeconfig is removed even if the user has named it.
         let folder = temporary_folder()?;
         let path = std::path::absolute(self.kubeconfig.clone().unwrap_or_else(|| folder.path().join("kubeconfig")))?;
         write_new(&path, &plane.kubeconfig(false))?;
         let path = tempfile::TempPath::try_from_path(path)?;
         tracing::info!("the objects are in memory; only --data-dir or --endpoints keeps them");
         announce(plane.address, &path, ready)?;
-        // An error means that the sender is gone, because the program ends.
+
+        // A closed channel also means that the program ends.
         let _ = plane.during(stop.changed()).await?;
         tracing::info!("{}", plane.history.summary());
         Ok(plane.history.violations() == 0)
     }
 
-    async fn durable(
+    /// Starts the store of `--data-dir`, runs the control plane on it, and stops the store.
+    async fn run_with_members(
+        self,
+        folder: &DataDir,
+        socket: TcpListener,
+        credentials: Option<Credentials>,
+        ready: &Ready,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<()> {
+        let store_folder = folder.store();
+        let mut members = tokio::select! {
+            started = Members::start(&store_folder, self.members, self.restore.as_deref()) => started?,
+            _ = stop.changed() => return Ok(()),
+        };
+        folder.record(socket.local_addr()?, &members.endpoints)?;
+        tracing::info!(endpoints = members.endpoints.join(","), "the store serves");
+
+        let up = Self { store: Store::at(members.endpoints.clone()), ..self };
+        let outcome = tokio::select! {
+            outcome = up.run_on_store(Some(folder), socket, credentials, ready, stop) => outcome,
+            () = members.log_until_exit() => Err(anyhow!("the store in {} has ended", store_folder.display())),
+        };
+
+        let stopped = members.stop().await;
+        outcome.and(stopped)
+    }
+
+    async fn run_on_store(
         self,
         folder: Option<&DataDir>,
         socket: TcpListener,
@@ -196,39 +230,75 @@ impl Up {
             // A member that is down must not delay the start.
             tokio::spawn(self.store.clone().warn_if_open());
         }
-        let compact = Duration::from_secs(self.compaction_interval.unwrap_or(COMPACTION_SECONDS));
-        let (nodes, services) = (Arc::new(self.nodes), self.addresses.service_network);
+
+        let compaction_interval = Duration::from_secs(self.compaction_interval.unwrap_or(COMPACTION_SECONDS));
+        let nodes = Arc::new(self.nodes);
+        let network = self.addresses.service_network;
         let mut plane = tokio::select! {
             biased;
             _ = stop.wait_for(|is_stopped| *is_stopped) => return Ok(()),
-            plane = Durable::start(&self.store, &nodes, self.election, compact, services) => plane?,
+            plane = Durable::start(&self.store, &nodes, self.election, compaction_interval, network) => plane?,
         };
-        let served = async {
-            let (address, api) = (self.addresses.advertised(&socket)?, plane.api.clone());
+
+        let serve = async {
+            let api = plane.api.clone();
+            let address = self.addresses.advertised(&socket)?;
             let credentials = credentials.map_or_else(|| api.credentials(address), Ok)?;
-            let kept = self.kubeconfig.clone().or(folder.map(DataDir::kubeconfig));
-            let temporary = kept.is_none().then(temporary_folder).transpose()?;
-            let path = kept.or(temporary.as_ref().map(|folder| folder.path().join("kubeconfig")));
-            let path = std::path::absolute(path.expect("there is one or the other"))?;
+
+            let temporary;
+            let path = match (&self.kubeconfig, folder) {
+                (Some(given), _) => given.clone(),
+                (None, Some(folder)) => folder.kubeconfig(),
+                (None, None) => {
+                    temporary = temporary_folder()?;
+                    temporary.path().join("kubeconfig")
+                }
+            };
+            let path = std::path::absolute(path)?;
             let text = credentials.kubeconfig(address, TESTED_USER, &api.administrator_token(TESTED_USER));
             keep_kubeconfig(&path, &text, self.kubeconfig.is_none())?;
             announce(address, &path, ready)?;
+
             tokio::select! {
                 () = api.serve(socket, credentials) => Ok(()),
-                why = plane.failed() => Err(anyhow!(why)),
+                reason = plane.failed() => Err(anyhow!(reason)),
                 _ = stop.wait_for(|is_stopped| *is_stopped) => Ok(()),
             }
         };
-        let served = served.await;
+
+        // The leaders resign after an error, too.
+        let outcome = serve.await;
         plane.stop().await;
-        served
+        outcome
     }
+}
+
+/// Runs the real node once the control plane is ready, until `stop` is set or the control plane ends.
+async fn run_node(
+    node: Node,
+    mut kubeconfig: watch::Receiver<Option<PathBuf>>,
+    mut stop: watch::Receiver<bool>,
+) -> Result<()> {
+    let path = tokio::select! {
+        path = kubeconfig.wait_for(Option::is_some) => path.ok().and_then(|path| path.clone()),
+        _ = stop.wait_for(|is_stopped| *is_stopped) => None,
+    };
+    let Some(path) = path else { return Ok(()) };
+
+    let stopped = async {
+        tokio::select! {
+            _closed = kubeconfig.wait_for(|_| false) => {}
+            _ = stop.wait_for(|is_stopped| *is_stopped) => {}
+        }
+    };
+    node.run(Some(&Kubeconfig::at(path)), stopped, crate::log::print).await
 }
 
 fn temporary_folder() -> Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("mechi-control-").tempdir().context("make a temporary folder")
 }
 
+/// Tells the real node, the log and standard output that the API is ready.
 fn announce(address: SocketAddr, kubeconfig: &Path, ready: &Ready) -> Result<()> {
     ready.send_replace(Some(kubeconfig.to_owned()));
     tracing::info!(%address, version = crate::VERSION.get(), "ready; set KUBECONFIG to the path on standard output");
