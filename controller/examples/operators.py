@@ -38,10 +38,12 @@ STEP_SECONDS = 0.15
 
 
 class Api:
-    """A client that sends a request again if its connection breaks, up to `tries` times in all."""
+    """A client that sends a request again if its connection breaks or its status is among `retried`, up to `tries`
+    times in all."""
 
-    def __init__(self, kubeconfig: str, tries: int = 20) -> None:
+    def __init__(self, kubeconfig: str, tries: int = 20, retried: tuple[int, ...] = ()) -> None:
         self.tries = tries
+        self.retried = retried
         config = json.loads(Path(kubeconfig).read_text())
         cluster, self.token = config["clusters"][0]["cluster"], config["users"][0]["user"]["token"]
         self.server, self.authority = cluster["server"], Path(kubeconfig + ".crt")
@@ -56,7 +58,9 @@ class Api:
         options = {"json": body, "headers": headers, "verify": str(self.authority), "timeout": 120} | options
         for _ in range(self.tries):
             with suppress(requests.ConnectionError):
-                return requests.request(method, self.server + path, **options)
+                response = requests.request(method, self.server + path, **options)
+                if response.status_code not in self.retried:
+                    return response
         raise ConnectionError(self.server)
 
     def events(self, path: str, **query: str) -> Iterator[tuple[str, Object]]:
@@ -448,7 +452,8 @@ CORRECT = {"every-event": every_event, "work-queue": work_queue, "polling-finali
 
 
 def main(name: str) -> None:
-    api, test = Api(os.environ["KUBECONFIG"]), Api(os.environ["MECHI_OBSERVER_KUBECONFIG"], tries=1)
+    api = Api(os.environ["KUBECONFIG"], retried=(429, 500, 503))
+    test = Api(os.environ["MECHI_OBSERVER_KUBECONFIG"], tries=1)
     if name in CORRECT:
         return CORRECT[name](api, test)
     operator, check = BUGGY[name]

@@ -68,7 +68,7 @@ impl SharedKeys {
         stored.is_none_or(|stored| stored.token_key != self.token_key)
     }
 
-    fn generate() -> Result<Self> {
+    pub(super) fn generate() -> Result<Self> {
         let token_key = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new())
             .map_err(|_| anyhow!("the system gives no random numbers"))?
             .expose();

@@ -190,8 +190,6 @@ pub struct ApiServer {
     chores: tokio::sync::Mutex<()>,
     /// Whether the store has failed a write of a node or a Lease since the chores last asked.
     has_refused_heartbeat: AtomicBool,
-    /// A change closes the connections of the tested user.
-    restarts: tokio::sync::watch::Sender<()>,
     /// The background tasks, which end when the server is dropped.
     _tasks: JoinSet<()>,
 }
@@ -285,7 +283,6 @@ impl ApiServer {
             event_lease: Default::default(),
             chores: Default::default(),
             has_refused_heartbeat: AtomicBool::new(false),
-            restarts: Default::default(),
             _tasks: tasks,
         };
         api.ensure_builtin_objects().await?;

@@ -224,6 +224,18 @@ pub(crate) const FAULT_STEPS_MAX: u64 = 20;
 /// Objects whose steps are counted; further ones get no faults.
 pub(crate) const FAULT_OBJECTS_MAX: usize = 100_000;
 
+/// Gets and lists of one object that a trace has. A program that polls would fill it with more.
+pub(crate) const TRACE_READS_MAX: u64 = 10;
+
+/// Objects that a replay may write on a real cluster. The proxy refuses further writes, since it could not clean up.
+pub(crate) const REPLAY_OBJECTS_MAX: usize = 10_000;
+
+/// How long a real cluster may take to delete the objects of a replay.
+pub(crate) const REPLAY_CLEANUP_MAX: Duration = Duration::from_secs(120);
+
+/// Interval at which the proxy checks whether they are gone.
+pub(crate) const REPLAY_CLEANUP_POLL: Duration = Duration::from_millis(200);
+
 /// How far one request moves the clock: ten years.
 pub(crate) const CLOCK_STEP_SECONDS_MAX: i64 = 10 * 365 * 86_400;
 

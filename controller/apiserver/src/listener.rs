@@ -70,7 +70,7 @@ async fn serve_connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAccept
     let certified = stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
 
     let peer = Arc::new(Peer::default());
-    let restart = api.restart_of(peer.clone());
+    let restart = api.faults.restart_of(peer.clone());
     let activity = Activity::default();
     let (tunnel_tx, mut tunnel_rx) = mpsc::channel(1);
     let service = service_fn(|mut request: hyper::Request<hyper::body::Incoming>| {

@@ -78,7 +78,7 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
         ..Call::own(resource, access.namespace, access.name)
     };
     Peer::note(&head.extensions, &call);
-    api.note_request(&call, access.verb);
+    api.faults.before_request(&**api, &call, access.verb).await?;
 
     // Aggregated roles are brought up to date before a read, and after a write.
     let is_read = method == "get";
@@ -98,16 +98,16 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
 }
 
 /// What the method and the path of a request name.
-struct Target<'a> {
+pub(super) struct Target<'a> {
     /// The version of the resource's group. It is empty if the path names no resource.
-    version: &'a str,
-    access: Access<'a>,
+    pub(super) version: &'a str,
+    pub(super) access: Access<'a>,
     /// How many segments of the path are meant for this server. A proxy passes the others on.
     own_segments: usize,
 }
 
 impl<'a> Target<'a> {
-    fn parse(method: &'a str, path: &[&'a str], query: &Query) -> Self {
+    pub(super) fn parse(method: &'a str, path: &[&'a str], query: &Query) -> Self {
         let (group, version, rest) = match path {
             ["api", version, rest @ ..] if !rest.is_empty() => ("", *version, rest),
             ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
@@ -147,7 +147,7 @@ impl<'a> Target<'a> {
     }
 }
 
-fn decode_path(path: &str) -> Vec<Cow<'_, str>> {
+pub(super) fn decode_path(path: &str) -> Vec<Cow<'_, str>> {
     path.split('/')
         .filter(|segment| !segment.is_empty())
         .map(|segment| percent_decode_str(segment).decode_utf8_lossy())
@@ -180,7 +180,7 @@ async fn find_resource(api: &ApiServer, access: &Access<'_>, version: &str) -> R
     Ok(resource)
 }
 
-async fn read_body(body: Body) -> Result<Bytes> {
+pub(super) async fn read_body(body: Body) -> Result<Bytes> {
     let Ok(read) = timeout(BODY_WAIT_MAX, to_bytes(body, BODY_BYTES_MAX)).await else {
         return Err(Status::new(408, "Timeout", format!("the body did not arrive within {BODY_WAIT_MAX:?}")));
     };
@@ -264,7 +264,7 @@ pub(super) fn respond(code: u16, body: &Value) -> Response {
     (code, [("content-type", "application/json")], format!("{body}\n")).into_response()
 }
 
-fn failure(mut status: Status) -> Response {
+pub(super) fn failure(mut status: Status) -> Response {
     // kubectl reads the details of a 404 without checking that there are any.
     if status.code == 404 && status.details.is_null() {
         status.details = json!({});

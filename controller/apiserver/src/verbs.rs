@@ -66,8 +66,10 @@ pub(super) async fn perform(
         }
         "deletecollection" if call.resource.builtin_kind() != "Namespace" => {
             let options = delete_options(call, media_type, body)?;
-            let deleted = api.delete_collection(call, &options).await?;
-            Ok(respond(200, &form.list(call, deleted)))
+            let pending = api.faults.before_write(&**api, call, verb, &Write::Delete(options.clone())).await?;
+            let outcome = api.delete_collection(call, &options).await.map(|deleted| (200, form.list(call, deleted)));
+            api.faults.after_write(pending, &outcome).await?;
+            outcome.map(|(code, list)| respond(code, &list))
         }
         _ => {
             let write = decode_write(call, verb, media_type, body)?;
@@ -107,7 +109,7 @@ fn view(call: &Call, object: Value) -> Value {
 }
 
 /// Decodes the body of a write to one object, and notes its duplicate fields in the call.
-fn decode_write(call: &mut Call, verb: &str, media_type: &str, body: &[u8]) -> Result<Write> {
+pub(super) fn decode_write(call: &mut Call, verb: &str, media_type: &str, body: &[u8]) -> Result<Write> {
     let has_name = !call.name.is_empty();
     let has_subresource = !call.subresource.is_empty();
 
@@ -154,9 +156,9 @@ fn delete_options(call: &mut Call, media_type: &str, body: &[u8]) -> Result<Valu
 
 /// Like [`execute`], with the faults that a test injects before and after the write.
 async fn execute_with_faults(api: &ApiServer, call: &Call, verb: &str, write: Write) -> Result<(u16, Value)> {
-    let begun = api.before_write(call, verb, &write).await?;
+    let pending = api.faults.before_write(api, call, verb, &write).await?;
     let outcome = execute(api, call, write).await;
-    api.after_write(begun, &outcome).await?;
+    api.faults.after_write(pending, &outcome).await?;
     outcome
 }
 

@@ -141,7 +141,8 @@ impl Watch {
         for change in changes {
             let Some(event) = self.event(change).await? else { continue };
 
-            let end = self.api.before_event(&self.call, event.r#type, &event.object, change.revision()).await?;
+            let api = &*self.api;
+            let end = api.faults.before_event(api, &self.call, event.r#type, &event.object, change.revision()).await?;
             injected_end = injected_end.or(end);
             lines += &line(event.r#type, &self.form.object(&self.call, event.object));
         }

@@ -122,19 +122,29 @@ impl Client {
         successful_body(self.open("GET", path, &Value::Null).await?).await
     }
 
-    /// Sends a request on a new connection, and returns when the response's head has arrived.
+    /// The server's URL.
+    pub fn url(&self) -> String {
+        format!("https://{}", self.server)
+    }
+
+    /// Sends a request with JSON, and returns when the response's head has arrived.
     async fn open(&self, method: &str, path: &str, body: &Value) -> Result<Response<Body>> {
+        let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
+        let request = Request::builder().method(method).uri(path).header("content-type", "application/json");
+        self.forward(request.body(body)?).await
+    }
+
+    /// Sends any request on a new connection, with the user's credentials. The caller bounds its time and size.
+    pub async fn forward(&self, mut request: Request<Body>) -> Result<Response<Body>> {
         let stream = self.tls.connect(mechi_pki::server_name(&self.host)?, self.connect().await?).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         // This task ends when the response is dropped.
         tokio::spawn(connection);
 
-        let mut request = Request::builder().method(method).uri(path).header("host", &self.server);
+        request.headers_mut().insert("host", self.server.parse()?);
         if let Some(token) = &self.token {
-            request = request.header("authorization", format!("Bearer {token}"));
+            request.headers_mut().insert("authorization", format!("Bearer {token}").parse()?);
         }
-        let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
-        let request = request.header("content-type", "application/json").body(body)?;
 
         Ok(sender.send_request(request).await?.map(Body::new))
     }

@@ -229,3 +229,34 @@ async fn a_write_in_an_envtest_suite_fails_only_if_the_suite_polls_meanwhile() {
         assert_eq!((suite.get(MAP).await.0, suite.api.faults.injected().len()), (200, usize::from(code == 504)));
     }
 }
+
+#[tokio::test]
+async fn a_refusal_hits_one_write_or_read_of_the_program_and_changes_nothing() {
+    for (write, read, code) in [
+        (Kind::Refuse429, Kind::RefuseRead429, 429),
+        (Kind::Refuse500, Kind::RefuseRead500, 500),
+        (Kind::Refuse503, Kind::RefuseRead503, 503),
+    ] {
+        for (object, path) in [("configmaps/default/a", MAP), ("configmaps/default/", MAPS)] {
+            let faults = [write, read].map(|fault| Fault { fault, object: object.to_owned(), nth: 1 });
+            let (tested, observer) = start(Plan::Listed(faults.into())).await;
+            create_map(&observer).await;
+
+            assert_eq!(tested.delete(path).await.0, code);
+            assert_eq!(observer.get(MAP).await.0, 200);
+            assert_eq!(tested.get(path).await.0, code);
+
+            assert_eq!(tested.get(path).await.0, 200);
+            assert_eq!(tested.delete(path).await.0, 200);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pattern_counts_the_writes_of_all_names_that_it_matches() {
+    let (tested, _) = start(listed(Kind::Refuse503, "configmaps/default/pvc-{random}", 2)).await;
+    for (name, code) in [("pvc-x7", 201), ("pvc-x7-copy", 201), ("pvc-0f8fad5b-d9cb-469f-a165-70867728950e", 503)] {
+        let body = json!({"metadata": {"name": name}}).to_string();
+        assert_eq!(tested.send("POST", MAPS, "application/json", body).await.0, code, "{name}");
+    }
+}

@@ -1,16 +1,24 @@
-//! Tells a fault in one sentence: what happened, and what a correct program does about it.
+//! Explains a fault in one sentence: what happened, and what a correct program does about it.
 
-use super::{Injected, Kind};
+use super::{Injected, Kind, StepClass};
 use crate::limits::{FAULT_DELAY, FAULT_OUTAGE};
 use std::fmt;
 
 impl fmt::Display for Injected {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, nth) = (self.fault.fault, self.fault.nth);
-        let noun = if kind.is_of_write() { "write" } else { "watch event" };
+        let kind = self.fault.fault;
+        let nth = self.fault.nth;
+        let code = kind.refusal_code().unwrap_or_default();
+        let noun = match kind.class() {
+            StepClass::Event => "watch event",
+            StepClass::Write => "write",
+            StepClass::Read => "read",
+        };
+
         // The name of an object must not steer the terminal.
         let object = self.fault.object.replace(char::is_control, " ");
         let step = format!("{nth}{} {noun} of {object} ({})", ordinal_suffix(nth), self.step);
+
         match kind {
             Kind::Delay => write!(
                 f,
@@ -71,6 +79,16 @@ impl fmt::Display for Injected {
                 f,
                 "The operator was killed right after its {step}: after a restart it must find unfinished work from \
                  the objects alone, so record the intent before a change, or mark the work as done last."
+            ),
+            Kind::Refuse429 | Kind::Refuse500 | Kind::Refuse503 => write!(
+                f,
+                "The {step} was refused with {code}, and not applied: no event follows a failed write, so check its \
+                 error, and queue the work again."
+            ),
+            Kind::RefuseRead429 | Kind::RefuseRead500 | Kind::RefuseRead503 => write!(
+                f,
+                "The {step} was refused with {code}: only 404 means that an object is absent, so draw no conclusion \
+                 from another error, and read again later."
             ),
         }
     }

@@ -1,110 +1,92 @@
-//! Does what a fault says to an event, a write or a connection.
+//! The hooks that a server calls around each request and event. They ask the ledger for a fault, and cause it.
 
-use super::{Event, Injected, Kind, Program, Source, Step, TESTED_USER};
-use crate::ApiServer;
+use super::ledger::Event;
+use super::plan::Fitting;
+use super::{Exemption, Faults, Kind, Plan, Program, Source, Step, TESTED_USER};
 use crate::call::Call;
-use crate::limits::{FAULT_CRASH_MAX, FAULT_DELAY, FAULT_OBJECTS_MAX, FAULT_OUTAGE, SUITE_POLL_MAX};
+use crate::limits::{FAULT_CRASH_MAX, FAULT_DELAY, FAULT_OBJECTS_MAX, FAULT_OUTAGE};
 use crate::verbs::Write;
-use axum::http::Extensions;
 use mechi_model::json::Json;
-use mechi_model::kv::{Outcome, Revision, Txn};
-use mechi_model::objects::resources;
-use mechi_model::objects::status::{Result, Status};
-use mechi_model::objects::write::unchanged;
-use serde_json::Value;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use tokio::time::{sleep, timeout};
+use mechi_model::kv::Revision;
+use mechi_model::rules::resources;
+use mechi_model::rules::status::{Result, Status};
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::sleep;
 
-const VERSION: &str = "metadata.resourceVersion";
+pub(super) const VERSION: &str = "metadata.resourceVersion";
 
-/// Who has asked for resources on a connection. The listener adds it to the extensions of each request.
-#[derive(Default)]
-pub(crate) struct Peer {
-    has_tested_user: AtomicBool,
-    has_other_user: AtomicBool,
+/// What the hooks need from the cluster behind a server.
+pub(crate) trait Cluster: Sync {
+    /// Reads the object that a call names, whatever its subresource.
+    fn stored(&self, call: &Call) -> impl Future<Output = Result<Option<Value>>> + Send;
+
+    /// Gives a stored object a new resource version, and keeps its content. Returns false if it has changed meanwhile.
+    fn rewrite(&self, call: &Call, stored: &Value) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Has a node die, for good unless there is a `duration`.
+    fn fail_node(&self, name: &str, duration: Option<Duration>);
 }
 
-impl Peer {
-    pub(crate) fn note(request: &Extensions, call: &Call) {
-        if let Some(peer) = request.get::<Arc<Self>>() {
-            let seen = if call.user.login == TESTED_USER { &peer.has_tested_user } else { &peer.has_other_user };
-            seen.store(true, SeqCst);
-        }
-    }
-}
-
-/// A write between [`ApiServer::before_write`] and [`ApiServer::after_write`].
+/// A write between [`Faults::before_write`] and [`Faults::after_write`].
 #[derive(Default)]
-pub(crate) struct Begun {
-    /// Its index in the trace.
-    step: Option<usize>,
+pub(crate) struct PendingWrite {
+    trace_index: Option<usize>,
     fault: Option<Kind>,
-    /// The resource version of its object.
-    version: String,
+    /// Its object before the write; null if there was none.
+    pub(super) stored: Value,
 }
 
-impl ApiServer {
-    /// Counts a request of the program, and traces its lists and watches.
-    pub(crate) fn note_request(&self, call: &Call, verb: &str) {
-        if !self.faults.apply_to(call) {
-            return;
-        }
-        let mut state = self.faults.lock();
-        state.requests.all += 1;
-        state.requests.watches += u64::from(verb == "watch");
-        match (verb, call.resource.builtin_kind()) {
-            ("update" | "patch", "Lease") if state.leases.len() < FAULT_OBJECTS_MAX => {
-                state.leases.insert(call.key());
-            }
-            (_, "Lease") => {}
-            ("watch", _) => drop(state.record(Step::new(Source::Program, verb, &call.resource.qualified()))),
-            ("get" | "list", _) => {
-                let read = state.read.as_mut().filter(|read| read.len() < FAULT_OBJECTS_MAX);
-                if read.is_some_and(|read| !read.insert(call.key())) {
-                    self.faults.polled.notify_waiters();
-                }
-            }
-            _ => {}
-        }
-    }
+impl Faults {
+    /// Counts a request of the program, and injects the fault of a read.
+    ///
+    /// # Errors
+    ///
+    /// The read is refused.
+    pub(crate) async fn before_request(&self, cluster: &impl Cluster, call: &Call, verb: &str) -> Result<()> {
+        let Some(plan) = self.plan_for(call) else { return Ok(()) };
+        self.count_request(verb);
 
-    /// Deletes the Leases that the program has written. Its next process would otherwise wait until they expire.
-    #[doc(hidden)]
-    pub async fn release_leases(&self) -> anyhow::Result<()> {
-        let leases = std::mem::take(&mut self.faults.lock().leases);
-        for key in leases {
-            self.kv.write(&Txn::new().delete(key)).await?;
+        if !matches!(verb, "get" | "list" | "watch") || call.resource.builtin_kind() == "Lease" {
+            return Ok(());
         }
-        Ok(())
-    }
+        if self.program == Program::Suite {
+            // Nothing tells the reads of a suite's controller from its assertions, so none may fail.
+            self.note_read_of_suite(call, verb);
+            return Ok(());
+        }
 
-    /// Waits until a restart closes this connection. One that another user shares stays open.
-    pub(crate) fn restart_of(&self, peer: Arc<Peer>) -> impl Future<Output = ()> + use<> {
-        let mut restarts = self.restarts.subscribe();
-        let is_closed = move || peer.has_tested_user.load(SeqCst) && !peer.has_other_user.load(SeqCst);
-        async move { while restarts.changed().await.is_ok() && !is_closed() {} }
+        let name = name_in_plan(cluster, call, &stored_or_null(cluster, call).await).await?;
+        let fault = self.ledger().decide_read(plan, &action(call, verb), &name);
+        match fault.and_then(Kind::refusal_code) {
+            Some(code) => Err(refusal(code)),
+            None => Ok(()),
+        }
     }
 
     /// Injects the fault of an event that is about to be sent. Returns how the watch ends after the event, if it does.
     ///
-    /// - Errors: the event is lost. Kubernetes never skips one silently: the client has to list.
+    /// # Errors
+    ///
+    /// The event is lost. Kubernetes never skips one silently: the watch fails, and the client has to list.
     pub(crate) async fn before_event(
         &self,
+        cluster: &impl Cluster,
         call: &Call,
         r#type: &str,
         object: &Value,
         revision: Revision,
     ) -> Result<Option<Result<()>>> {
-        if !self.faults.apply_to(call) {
-            return Ok(None);
-        }
+        let Some(plan) = self.plan_for(call) else { return Ok(None) };
+
+        let name = name_in_plan(cluster, call, object).await?;
         let node = object.text("spec.nodeName");
-        let is_of_bound_pod = call.resource.builtin_kind() == "Pod" && !node.is_empty();
-        let event = Event { r#type, uid: object.text("metadata.uid"), revision, is_of_bound_pod };
-        let name = self.name_in_plan(call, object).await?;
+        let is_on_node = call.resource.builtin_kind() == "Pod" && !node.is_empty() && self.program != Program::Suite;
+        let event = Event { r#type, object: &name, uid: object.text("metadata.uid"), revision, is_on_node };
+        let fault = self.ledger().decide_event(plan, &event);
+
         let expired = || Status::new(410, "Expired", format!("too old resource version: {revision}"));
-        match self.faults.for_event(name, &event) {
+        match fault {
             Some(Kind::Delay) => sleep(FAULT_DELAY).await,
             Some(Kind::Lose) => {
                 sleep(FAULT_DELAY).await;
@@ -112,78 +94,78 @@ impl ApiServer {
             }
             Some(Kind::Close) => return Ok(Some(Ok(()))),
             Some(Kind::Compact) => return Ok(Some(Err(expired()))),
-            Some(Kind::DeadNode) => self.kill_node(node, Some(FAULT_OUTAGE)),
-            Some(Kind::LostNode) => self.kill_node(node, None),
+            Some(Kind::DeadNode) => cluster.fail_node(node, Some(FAULT_OUTAGE)),
+            Some(Kind::LostNode) => cluster.fail_node(node, None),
             _ => {}
         }
         Ok(None)
     }
 
-    /// Injects the part of a write's fault that comes before the write.
+    /// Traces a write of any user, and injects the part of its fault that comes before the write.
     ///
-    /// - Errors: the write must not be applied.
-    pub(crate) async fn before_write(&self, call: &Call, verb: &str, write: &Write) -> Result<Begun> {
-        if self.faults.plan.is_none() || call.is_dry_run() {
-            return Ok(Begun::default());
+    /// # Errors
+    ///
+    /// The write must not be applied.
+    pub(crate) async fn before_write(
+        &self,
+        cluster: &impl Cluster,
+        call: &Call,
+        verb: &str,
+        write: &Write,
+    ) -> Result<PendingWrite> {
+        if self.plan.is_none() {
+            return Ok(PendingWrite::default());
         }
-        drop(self.faults.writes.read().await);
-        // If the object cannot be read, the write itself says why.
-        let stored = if call.name.is_empty() { None } else { self.get(call).await.ok() };
-        let object = match (&stored, write) {
-            (Some(stored), _) => &stored.object,
-            (None, Write::Create(object)) if call.name.is_empty() => object,
-            (None, _) => &Value::Null,
+        self.count_if_exempt(call);
+        if call.is_dry_run() {
+            return Ok(PendingWrite::default());
+        }
+        self.hold.released().await;
+
+        let stored = stored_or_null(cluster, call).await;
+        let object = match write {
+            Write::Create(object) if call.name.is_empty() => object,
+            _ => &stored,
         };
-        let name = self.name_in_plan(call, object).await?;
-        let what = if call.subresource.is_empty() { verb.to_owned() } else { format!("{verb} {}", call.subresource) };
-        let version = stored.as_ref().map_or("", |stored| stored.object.text(VERSION)).to_owned();
-        if !self.faults.apply_to(call) {
-            let step = self.faults.lock().record(Step::new(Source::Test, &what, &name));
-            return Ok(Begun { step, fault: None, version });
-        }
-        if call.resource.builtin_kind() == "Lease" && verb == "create" {
-            self.note_request(&Call { name: object.name().to_owned(), ..call.clone() }, "update");
-        }
-        let expected = match write {
-            Write::Create(_) => "",
-            Write::Update(patch) => patch.resource_version(),
-            Write::Delete(options) => options.text("preconditions.resourceVersion"),
+        let name = name_in_plan(cluster, call, object).await?;
+        let action = action(call, verb);
+        let Some(plan) = self.plan_for(call) else {
+            let trace_index = self.ledger().trace.push(Step::new(Source::Test, &action, &name));
+            return Ok(PendingWrite { trace_index, fault: None, stored });
         };
-        let (step, fault) = self.faults.for_write(Step::new(Source::Program, &what, &name), !expected.is_empty());
-        let mut begun = Begun { step, fault: None, version };
-        let Some(fault) = fault else { return Ok(begun) };
-        let kind = fault.fault;
-        if self.faults.program == Program::Suite && kind != Kind::Stall && !self.suite_polls().await {
-            return Ok(begun);
+        self.note_if_lease(call, write, object);
+
+        let fitting = match verb {
+            "deletecollection" => Fitting::deletion_of_collection(self.program),
+            _ => Fitting::write(self.program, !expected_version(write).is_empty()),
+        };
+        let step = Step::new(Source::Program, &action, &name);
+        let (trace_index, fault) = self.ledger().decide_write(plan, step, &fitting);
+
+        let mut pending = PendingWrite { trace_index, fault: None, stored };
+        if let Some(fault) = fault
+            && self.prepare(cluster, call, write, &pending.stored, fault.fault).await?
+        {
+            pending.fault = Some(fault.fault);
+            self.ledger().record_injection(fault, &action);
+            self.interrupt(&pending).await?;
         }
-        if kind == Kind::Conflict {
-            let stored = stored.filter(|stored| begun.version == expected && changes(call, write, &stored.object));
-            let Some(stored) = stored else { return Ok(begun) };
-            if !self.rewrite(call, stored.modified).await? {
-                return Ok(begun);
-            }
-        }
-        begun.fault = Some(kind);
-        self.edit_step(step, |step| step.fault = Some(kind));
-        self.faults.lock().injected.push(Injected { fault, step: what });
-        match kind {
-            Kind::Stall => sleep(FAULT_DELAY).await,
-            Kind::CrashBefore => return Err(self.crash().await),
-            _ => {}
-        }
-        Ok(begun)
+        Ok(pending)
     }
 
-    /// Injects the rest of a write's fault.
+    /// Traces the outcome of a write, and injects the rest of its fault.
     ///
-    /// - Errors: the response is lost.
-    pub(crate) async fn after_write(&self, begun: Begun, done: &Result<(u16, Value)>) -> Result<()> {
-        self.edit_step(begun.step, |step| {
-            step.code = Some(done.as_ref().map_or_else(|status| status.code, |(code, _)| *code));
-            let is_new = |object: &Value| object.text(VERSION).is_empty() || object.text(VERSION) != begun.version;
-            step.is_change = done.as_ref().is_ok_and(|(_, object)| is_new(object));
-        });
-        match begun.fault {
+    /// # Errors
+    ///
+    /// The response is lost.
+    pub(crate) async fn after_write(&self, pending: PendingWrite, outcome: &Result<(u16, Value)>) -> Result<()> {
+        if let Some(index) = pending.trace_index {
+            let step = &mut self.ledger().trace.steps[index];
+            step.code = Some(outcome.as_ref().map_or_else(|status| status.code, |(code, _)| *code));
+            step.is_change = outcome.as_ref().is_ok_and(|(_, response)| is_change(&pending.stored, response));
+        }
+
+        match pending.fault {
             Some(Kind::Restart) => {
                 self.restarts.send_replace(());
                 // The connection closes meanwhile.
@@ -191,71 +173,167 @@ impl ApiServer {
                 Ok(())
             }
             Some(Kind::Timeout) => Err(lost_response()),
-            Some(Kind::CrashAfter) => Err(self.crash().await),
+            Some(Kind::CrashAfter) => Err(self.kill_operator().await),
             _ => Ok(()),
         }
     }
 
-    fn edit_step(&self, index: Option<usize>, edit: impl FnOnce(&mut Step)) {
-        if let Some(index) = index {
-            edit(&mut self.faults.lock().trace.steps[index]);
+    /// Brings about the cause of a write's fault. Returns false if this write must not get the fault after all.
+    async fn prepare(
+        &self,
+        cluster: &impl Cluster,
+        call: &Call,
+        write: &Write,
+        stored: &Value,
+        kind: Kind,
+    ) -> Result<bool> {
+        let may_fail_suite = self.program == Program::Suite && kind != Kind::Stall;
+        if may_fail_suite && !self.hold.is_write_of_controller().await {
+            return Ok(false);
         }
+        if kind != Kind::Conflict {
+            return Ok(true);
+        }
+
+        // Other users must not see a write, and get conflicts of their own, where the program would change nothing.
+        let would_change = stored.text(VERSION) == expected_version(write) && asks_for_change(call, write, stored);
+        Ok(would_change && cluster.rewrite(call, stored).await?)
+    }
+
+    /// Marks a write's step with its fault, and delays or stops the write if the fault does that.
+    async fn interrupt(&self, pending: &PendingWrite) -> Result<()> {
+        let refusal_code = pending.fault.and_then(Kind::refusal_code);
+        if let Some(index) = pending.trace_index {
+            let step = &mut self.ledger().trace.steps[index];
+            step.fault = pending.fault;
+            step.code = refusal_code;
+        }
+
+        if let Some(code) = refusal_code {
+            return Err(refusal(code));
+        }
+        match pending.fault {
+            Some(Kind::Stall) => sleep(FAULT_DELAY).await,
+            Some(Kind::CrashBefore) => return Err(self.kill_operator().await),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Has the operator killed, and returns the response that it will not read.
-    async fn crash(&self) -> Status {
-        self.faults.crash.notify_one();
+    async fn kill_operator(&self) -> Status {
+        self.crash.notify_one();
         sleep(FAULT_CRASH_MAX).await;
         lost_response()
     }
 
-    /// Holds a write to learn who sent it. A suite that waits for its controller keeps polling, and one that waits for
-    /// its own write is silent. A controller may read, too, but falls silent at its next write, which has to wait.
-    async fn suite_polls(&self) -> bool {
-        let _others_wait = self.faults.writes.write().await;
-        sleep(FAULT_DELAY).await;
-        let polled = self.faults.polled.notified();
-        self.faults.lock().read = Some(Default::default());
-        let polls = timeout(SUITE_POLL_MAX, polled).await.is_ok();
-        self.faults.lock().read = None;
-        polls
+    /// Returns the plan if this call can get faults.
+    fn plan_for(&self, call: &Call) -> Option<&Plan> {
+        self.plan.as_ref().filter(|_| self.is_of_program(call) && !call.is_dry_run())
     }
 
-    /// Stores an object again as it is, unless it has changed since `modified`. Kubernetes does that to migrate objects
-    /// to a new storage version or encryption key. An annotation instead would show up in the tests' comparisons.
-    async fn rewrite(&self, call: &Call, modified: Revision) -> Result<bool> {
-        let Some(item) = self.read_key(&call.key(), 0).await? else { return Ok(false) };
-        let txn = unchanged(call.key(), modified).put_leased(call.key(), item.value, item.lease);
-        Ok(matches!(self.kv.write(&txn).await?, Outcome::Committed(_)))
+    fn is_of_program(&self, call: &Call) -> bool {
+        call.user.login == TESTED_USER || self.program == Program::Suite
     }
 
-    /// The name of an object that is the same in every run. `object` is null if the call's object does not exist.
-    async fn name_in_plan(&self, call: &Call, object: &Value) -> Result<String> {
-        let name = stable_name(object, if call.name.is_empty() { object.name() } else { &call.name });
-        let mut namespace = if call.namespace.is_empty() { object.namespace() } else { &call.namespace }.to_owned();
-        if !namespace.is_empty()
-            && let Some(found) = self.read(&resources::named("namespaces"), "", &namespace).await?
-        {
-            namespace = stable_name(&found.object, &namespace);
+    fn count_request(&self, verb: &str) {
+        let requests = &mut self.ledger().requests;
+        requests.all += 1;
+        requests.watches += u64::from(verb == "watch");
+    }
+
+    fn count_if_exempt(&self, call: &Call) {
+        let is_of_program = self.is_of_program(call);
+        if is_of_program && call.is_dry_run() {
+            self.ledger().trace.count_exempt(Exemption::DryRun);
+        } else if !is_of_program && call.user.login.starts_with("system:serviceaccount:") {
+            self.ledger().trace.count_exempt(Exemption::ServiceAccount);
         }
-        Ok(format!("{}/{namespace}/{name}", call.resource.qualified()))
+    }
+
+    fn note_read_of_suite(&self, call: &Call, verb: &str) {
+        if verb == "watch" {
+            self.ledger().trace.push(Step::new(Source::Program, verb, &call.resource.qualified()));
+        } else {
+            self.hold.note_read(call.key());
+        }
+    }
+
+    fn note_if_lease(&self, call: &Call, write: &Write, object: &Value) {
+        let takes_lease = call.resource.builtin_kind() == "Lease" && !matches!(write, Write::Delete(_));
+        let leases = &mut self.ledger().leases;
+        if takes_lease && leases.len() < FAULT_OBJECTS_MAX {
+            leases.insert(call.resource.key(&call.namespace, object_name(call, object)));
+        }
     }
 }
 
-fn lost_response() -> Status {
-    Status::new(504, "Timeout", "the request has timed out, and may have been applied (an injected fault)")
+/// Reads the call's object for its name and version. If that fails, the request itself will say why.
+async fn stored_or_null(cluster: &impl Cluster, call: &Call) -> Value {
+    if call.name.is_empty() {
+        return Value::Null;
+    }
+    cluster.stored(call).await.ok().flatten().unwrap_or_default()
 }
 
-fn stable_name(object: &Value, name: &str) -> String {
+/// Names an object as plans do. `object` is null for a collection, and if the call's object does not exist.
+async fn name_in_plan(cluster: &impl Cluster, call: &Call, object: &Value) -> Result<String> {
+    let name = without_generated_suffix(object, object_name(call, object));
+
+    let mut namespace = if call.namespace.is_empty() { object.namespace() } else { &call.namespace }.to_owned();
+    if !namespace.is_empty()
+        && let Some(stored) = cluster.stored(&Call::own(resources::named("namespaces"), "", &namespace)).await?
+    {
+        namespace = without_generated_suffix(&stored, &namespace);
+    }
+    Ok(format!("{}/{namespace}/{name}", call.resource.qualified()))
+}
+
+pub(super) fn object_name<'a>(call: &'a Call, object: &'a Value) -> &'a str {
+    if call.name.is_empty() { object.name() } else { &call.name }
+}
+
+fn without_generated_suffix(object: &Value, name: &str) -> String {
     match object.text("metadata.generateName") {
         "" => name.to_owned(),
         prefix => format!("{prefix}*"),
     }
 }
 
-/// Whether a write asks for a change. Only then may a conflict give the object a new version: other users would
-/// otherwise see a write, and get conflicts of their own, in a run in which the program changes nothing.
-fn changes(call: &Call, write: &Write, old: &Value) -> bool {
+/// The verb with the subresource, as in `update status`.
+fn action(call: &Call, verb: &str) -> String {
+    if call.subresource.is_empty() { verb.to_owned() } else { format!("{verb} {}", call.subresource) }
+}
+
+/// The resource version that the object must have; empty if the write names none.
+fn expected_version(write: &Write) -> &str {
+    match write {
+        Write::Create(_) => "",
+        Write::Update(patch) => patch.resource_version(),
+        Write::Delete(options) => options.text("preconditions.resourceVersion"),
+    }
+}
+
+fn asks_for_change(call: &Call, write: &Write, stored: &Value) -> bool {
     let Write::Update(patch) = write else { return true };
-    patch.applied_to(&call.resource, old.clone()).is_ok_and(|new| new != *old)
+    patch.applied_to(&call.resource, stored.clone()).is_ok_and(|patched| patched != *stored)
+}
+
+/// Whether a successful write has changed its object. The response to a deletion may have no version.
+pub(super) fn is_change(stored: &Value, response: &Value) -> bool {
+    response.text(VERSION).is_empty() || response.text(VERSION) != stored.text(VERSION)
+}
+
+fn refusal(code: u16) -> Status {
+    let message = "the server cannot handle the request now (an injected fault)";
+    match code {
+        // Kubernetes' flow control always tells the client when to retry.
+        429 => Status { details: json!({"retryAfterSeconds": 1}), ..Status::new(code, "TooManyRequests", message) },
+        503 => Status::new(code, "ServiceUnavailable", message),
+        _ => Status::new(code, "InternalError", message),
+    }
+}
+
+fn lost_response() -> Status {
+    Status::new(504, "Timeout", "the request has timed out, and may have been applied (an injected fault)")
 }

@@ -1,11 +1,13 @@
-//! What happened in a run: the writes, lists and watch events, each with the faults that would fit it.
+//! What happened in a run: the writes, reads and watch events, each with the faults that would fit it.
 //!
 //! A search learns its faults from the trace of a run without any, and a report shows the steps around a fault. The
 //! trace has no bodies, which may hold a Secret's data.
 
-use super::Kind;
+use super::plan::is_kubernetes_event;
+use super::{Kind, StepClass};
 use crate::limits::TRACE_STEPS_MAX;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 /// Where a step comes from.
@@ -32,7 +34,7 @@ pub struct Step {
     pub what: String,
     /// As in a [`Fault`](super::Fault).
     pub object: String,
-    /// Its number among the object's writes or events; 0 for a step that no fault can name.
+    /// Its number among the object's steps of its class; 0 for a step that no fault can name.
     pub nth: u64,
     /// The status of a write that has ended.
     pub code: Option<u16>,
@@ -47,28 +49,76 @@ pub struct Step {
 impl Step {
     /// A step that no fault can name.
     pub fn new(source: Source, what: &str, object: &str) -> Self {
-        let (what, object) = (what.to_owned(), object.to_owned());
-        Self { ms: 0, source, what, object, nth: 0, code: None, is_change: false, fits: Vec::new(), fault: None }
+        Self {
+            ms: 0,
+            source,
+            what: what.to_owned(),
+            object: object.to_owned(),
+            nth: 0,
+            code: None,
+            is_change: false,
+            fits: Vec::new(),
+            fault: None,
+        }
+    }
+
+    /// `None` for a step that no fault can name.
+    pub fn class(&self) -> Option<StepClass> {
+        self.fits.first().map(|kind| kind.class())
     }
 }
+
+/// Why a search cannot give a fault to a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Exemption {
+    /// Its object is an Event or a Lease. Both follow the clock, so their steps differ from run to run.
+    EventOrLease,
+    /// It changes nothing.
+    DryRun,
+    /// It came with a ServiceAccount's token, and not as the tested user.
+    ServiceAccount,
+    /// The trace was full.
+    TooMany,
+}
+
+/// The number of writes with each exemption.
+pub type ExemptWrites = BTreeMap<Exemption, usize>;
 
 pub(super) struct Trace {
     begun: Instant,
     pub(super) steps: Vec<Step>,
+    pub(super) exempt_writes: ExemptWrites,
 }
 
 impl Default for Trace {
     fn default() -> Self {
-        Self { begun: Instant::now(), steps: Vec::new() }
+        Self { begun: Instant::now(), steps: Vec::new(), exempt_writes: ExemptWrites::new() }
     }
 }
 
 impl Trace {
-    /// Returns the step's index; `None` if the trace is full.
+    /// Appends a step, and returns its index. A write that is left out is still counted.
     pub(super) fn push(&mut self, step: Step) -> Option<usize> {
-        (self.steps.len() < TRACE_STEPS_MAX).then(|| {
+        let exemption = if is_event_or_lease(&step.object) && step.fault.is_none() {
+            Exemption::EventOrLease
+        } else if self.steps.len() >= TRACE_STEPS_MAX {
+            Exemption::TooMany
+        } else {
             self.steps.push(Step { ms: self.begun.elapsed().as_millis() as u64, ..step });
-            self.steps.len() - 1
-        })
+            return Some(self.steps.len() - 1);
+        };
+
+        if step.class() == Some(StepClass::Write) {
+            self.count_exempt(exemption);
+        }
+        None
     }
+
+    pub(super) fn count_exempt(&mut self, exemption: Exemption) {
+        *self.exempt_writes.entry(exemption).or_default() += 1;
+    }
+}
+
+fn is_event_or_lease(object: &str) -> bool {
+    is_kubernetes_event(object) || object.starts_with("leases.coordination.k8s.io/")
 }
