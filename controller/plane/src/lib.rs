@@ -1,9 +1,15 @@
 //! Runs the parts of the control plane in a process: on a store, or in memory as a test bed.
 //!
-//! In reading order: `store` (connects to the store), `migrate` (checks and migrates the stored data), `watcher` (keeps
-//! a cache up to date), `role`, `election` and `replica` (a replica that takes part in an election), `scheduler` and
-//! `controllers` (the roles), `nodes` (simulated nodes) and their `journal`, `events`, `audit`, `demo`, `local`
-//! (everything in one process, and the test bed), `metrics` and `http`, `panics`, `log`, `limits`.
+//! | job | modules |
+//! | --- | --- |
+//! | connect to the store, and follow it | `store`, `migrate`, `watcher` |
+//! | take part in an election, and run a role as its leader | `election`, `role`, `replica` |
+//! | the roles | `scheduler`, `controllers`, with `selection` and `events` |
+//! | simulate nodes | `nodes`, with `shape` and `journal` |
+//! | check the store's history | `audit` |
+//! | run a whole control plane | `local` in one process, `demo` in several |
+//! | search for an operator's bugs | `explore` |
+//! | log, measure and bound all that | `log`, `panics`, `metrics`, `http`, `address`, `limits` |
 #![allow(missing_docs, reason = "clap would print the comment of a struct of flags as help")]
 
 pub mod address;
@@ -26,6 +32,7 @@ pub mod events;
 pub mod audit;
 pub mod demo;
 pub mod local;
+pub mod explore;
 pub mod metrics;
 pub mod http;
 #[cfg(test)]

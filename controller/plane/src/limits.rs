@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+// Replicas and their roles.
+
 /// Wait before another read from a store that did not answer.
 pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
 
@@ -44,7 +46,7 @@ pub(crate) const FAILURE_REST_MS: u64 = 200;
 /// Wait before a part that has panicked starts again, and before such a reconcile is repeated.
 pub(crate) const PANIC_PAUSE: Duration = Duration::from_secs(1);
 
-/// After so many milliseconds behind the newest known revision, a cache is helped: see `member/replica.rs`.
+/// After so many milliseconds behind the newest known revision, a replica writes a key to advance its cache.
 pub(crate) const BEHIND_MS_MAX: u64 = 1_000;
 
 /// Interval at which a role updates its gauges, in milliseconds.
@@ -55,6 +57,8 @@ pub(crate) const PLANS_MAX: usize = 32;
 
 /// Keys that the controllers reconcile in a row; then the lease may need its renewal.
 pub(crate) const KEYS_MAX: usize = 1_000;
+
+// Metrics, nodes, audits, and the control plane in memory.
 
 /// Open connections for metrics.
 pub(crate) const SCRAPES_MAX: usize = 16;
@@ -101,26 +105,40 @@ pub(crate) const REVISIONS_KEPT: i64 = 10_000;
 /// The stack of a thread: the parser of CEL recurses deeply.
 pub const STACK_BYTES: usize = 32 << 20;
 
+// The search for bugs.
+
 /// Runs of a command that shrink the faults of one seed.
 pub(crate) const SHRINK_RUNS_MAX: u32 = 120;
 
 /// Rounds in a row without progress that end the shrinking, if every replay has failed.
 pub(crate) const SHRINK_ROUNDS_MAX: u32 = 2;
 
-/// The same if a replay has passed: a run that passes then says little.
+/// Such rounds once a replay has passed. A run that passes then says little.
 pub(crate) const SHRINK_UNSTEADY_ROUNDS_MAX: u32 = 8;
 
 /// A rerun is stopped when it has taken so many times as long as the failed run.
 pub(crate) const RERUN_FACTOR_MAX: u32 = 10;
 
-/// But it is not stopped before this time.
+/// No rerun is stopped before this time.
 pub(crate) const RERUN_MIN: Duration = Duration::from_secs(60);
 
 /// The default of `--time`.
-pub(crate) const EXPLORE_SECONDS: u64 = 600;
+pub(crate) const EXPLORE_TIME: Duration = Duration::from_secs(600);
 
 /// The most runs at a time.
 pub(crate) const JOBS_MAX: i64 = 64;
+
+/// Runs that wait for `--patience` beside those. A further one keeps its place among `--jobs`.
+pub(crate) const WAITING_RUNS_MAX: usize = 16;
+
+/// Runs that have started and are not judged yet. At this bound, a search starts no further one.
+pub(crate) const TRIALS_MAX: usize = 256;
+
+/// Runs without faults on a real cluster.
+pub(crate) const REAL_CLEAN_RUNS: usize = 3;
+
+/// Runs with the faults that may follow them. The first one that goes wrong is the last.
+pub(crate) const REAL_REPLAYS_MAX: usize = 3;
 
 /// Runs without faults that follow the first one, side by side if that is allowed.
 pub(crate) const CALIBRATION_RUNS: usize = 3;
@@ -128,7 +146,10 @@ pub(crate) const CALIBRATION_RUNS: usize = 3;
 /// Runs without faults whose final objects differ are repeated with this multiple of `--settle`.
 pub(crate) const CALIBRATION_SETTLE_FACTOR: u32 = 4;
 
-/// The final states of so many runs without faults tell what is noise; later ones are only counted.
+/// The final states of so many runs without faults are always kept, to tell what is noise.
+pub(crate) const SAMPLES_MIN: usize = 1 + CALIBRATION_RUNS;
+
+/// Later states are kept if they differ, up to this number.
 pub(crate) const SAMPLES_MAX: usize = 16;
 
 /// A search pairs a fault with at most so many of those that fit the steps behind it.
@@ -149,20 +170,26 @@ pub(crate) const EXPECTED_QUIET: Duration = Duration::from_millis(600);
 /// Objects that never stop changing are compared after `--settle` and this time.
 pub(crate) const SETTLE_EXTRA_MAX: Duration = Duration::from_secs(60);
 
-/// Interval at which a run checks its objects, its operator's requests, and the processes that are left.
+/// Interval at which a run checks its final objects, and a search whether a run only waits.
+pub(crate) const SETTLE_POLL: Duration = Duration::from_millis(100);
+
+/// Interval at which a run checks its operator's requests, and the processes that are left.
 pub(crate) const RUN_POLL: Duration = Duration::from_millis(50);
 
 /// An operator has started when it watches, and has sent no request for so long.
 pub(crate) const OPERATOR_QUIET: Duration = Duration::from_millis(300);
 
-/// One that polls has started so long after its first request.
+/// An operator that is never idle has started so long after its first request.
 pub(crate) const OPERATOR_BUSY_MAX: Duration = Duration::from_secs(2);
 
-/// One that sends no request within this time fails the run.
+/// An operator that sends no request within this time fails the run.
 pub(crate) const OPERATOR_START_MAX: Duration = Duration::from_secs(120);
 
 /// Wait before an operator that has exited by itself starts again.
 pub(crate) const OPERATOR_RESTART_PAUSE: Duration = Duration::from_millis(500);
+
+/// An operator that has exited so often fails its run.
+pub(crate) const OPERATOR_EXITS_MAX: usize = 30;
 
 /// Interval at which a search prints its progress.
 pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(10);
@@ -170,17 +197,22 @@ pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// Of each output of a run in a worker, the last so many bytes are kept.
 pub(crate) const OUTPUT_BYTES_MAX: u64 = 256 << 10;
 
-/// Lines of that output, and differences, that a verdict shows; its log has the others.
-pub(crate) const LINES_TOLD_MAX: usize = 8;
+/// Lines of that output, and differences, that a finding shows; its log has the others.
+pub(crate) const LINES_SHOWN_MAX: usize = 8;
 
-/// Characters that it shows of a line or a value.
+/// Characters that a finding shows of a line or a value.
 pub(crate) const LINE_CHARS_MAX: usize = 200;
 
-/// The steps that it shows before and after a fault.
-pub(crate) const STEPS_TOLD: (usize, usize) = (3, 6);
+/// Steps that a finding shows before a fault.
+pub(crate) const STEPS_SHOWN_BEFORE: usize = 3;
 
-/// Faults that a report tells in sentences; the file has all.
-pub(crate) const FAULTS_TOLD_MAX: usize = 10;
+/// Steps that a finding shows after a fault.
+pub(crate) const STEPS_SHOWN_AFTER: usize = 6;
+
+/// Faults that a finding explains in sentences; the file has all.
+pub(crate) const FAULTS_SHOWN_MAX: usize = 10;
+
+// `up`, and the commands that talk to it.
 
 /// Timeout of a command that asks a running control plane.
 pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);
@@ -194,7 +226,7 @@ pub(crate) const MEMBERS_MAX: i64 = 7;
 /// How long these members may take to start.
 pub(crate) const MEMBERS_START_MAX: Duration = Duration::from_secs(300);
 
-/// How long they may take to stop.
+/// How long these members may take to stop.
 pub(crate) const MEMBERS_STOP_MAX: Duration = Duration::from_secs(60);
 
 /// Interval at which a start checks whether the members of an earlier start have stopped.
@@ -209,7 +241,7 @@ pub(crate) const DURABLE_NODES_LOOK: Duration = Duration::from_millis(20);
 /// Interval at which `up` checks that its store has not been replaced by another.
 pub(crate) const DURABLE_STORE_LOOK: Duration = Duration::from_secs(1);
 
-/// How long it waits for them.
+/// How long a start on a real store waits for the simulated nodes.
 pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Columns to which `failing` pads a reason; a longer one pushes only its own next step to the right.

@@ -220,7 +220,7 @@ async fn a_role_that_panics_starts_again_and_fails_a_test_whose_command_succeeds
     #[derive(clap::Parser)]
     struct Line {
         #[command(flatten)]
-        test: crate::local::test::Test,
+        test: crate::explore::Test,
     }
     crate::panics::record();
     let (folder, (_keep, never)) = (tempfile::tempdir().expect("a folder"), watch::channel(false));

@@ -65,6 +65,7 @@ def test_a_bug_that_needs_two_faults_is_found_by_a_pair_and_a_cut_search_names_w
     assert faults_in(file) == [("restart", f"configmaps/default/{name}", 1) for name in "ac"]
     cut = explore(tmp_path, program, "--runs=2", "--junit=cut.xml")
     assert cut.returncode == 0 and "not tried (--runs was reached): 1 restart, 3 pairs" in cut.stderr, cut.stderr
+    assert "2 of 3 writes got a fault\n  1 got none (--runs was reached): configmaps/default/c" in cut.stderr
     assert cases(tmp_path / "cut.xml")["restart at step 1 of configmaps/default/c"].startswith("skipped: not tried")
 
 

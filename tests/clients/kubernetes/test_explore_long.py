@@ -50,10 +50,10 @@ def test_the_bug_of_an_example_is_found_without_an_assertion_and_its_fix_passes(
         program = [sys.executable, str(EXAMPLES / "operators.py"), name]
         operator = f"--operator={shlex.join([*program, '--operator', *flags])}"
         search = ["test", "--explore", "--fail-fast", "--runs=40", "--nodes=0", operator]
-        # These two bugs are races. A busy machine can provoke them without faults, and they then count as noise.
+        # These two bugs are races. A busy machine can provoke them without faults, which is only suspicious.
         for _ in range(5 if code and name in ["stale-cache", "lost-update"] else 1):
             run = control(tmp_path, *search, "--", *program, "--test", "--unchecked")
-            if run.returncode != 0:
+            if run.returncode == 1:
                 break
         print(name, *flags, re.findall("tried .*", run.stderr))
         assert run.returncode == code and text in run.stderr, run.stderr

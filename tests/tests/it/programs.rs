@@ -56,6 +56,7 @@ pytest! {
     kubernetes_api: "kubernetes/test_api.py",
     kubernetes_chart: "kubernetes/test_chart.py",
     kubernetes_commands: "kubernetes/test_commands.py",
+    kubernetes_confirm: "kubernetes/test_confirm.py",
     kubernetes_differential: "kubernetes/test_differential.py",
     kubernetes_durable: "kubernetes/test_durable.py",
     kubernetes_explore: "kubernetes/test_explore.py",
@@ -65,6 +66,8 @@ pytest! {
     kubernetes_node: "kubernetes/test_node.py",
     kubernetes_owners: "kubernetes/test_owners.py",
     kubernetes_placement: "kubernetes/test_placement.py",
+    kubernetes_verdicts: "kubernetes/test_verdicts.py",
+    kubernetes_tasks: "kubernetes/test_tasks.py",
 }
 
 #[test]

@@ -1,31 +1,288 @@
-//! Many runs of one command: does them side by side, and keeps what those without faults have shown.
+//! Does many runs side by side, and keeps what they have shown.
+//!
+//! A run needs one of `--jobs` slots, which are granted in the order of the requests. A run that only waits for its
+//! patience takes hardly any CPU, so it trades its slot for one of [`WAITING_RUNS_MAX`] seats, and the search goes on.
+//!
+//! All users of a pool are futures of one task. They share its state through cells, and hold no borrow across an await.
 
-use super::run::{Job, Mode, Run};
-use super::state::{Difference, Expected};
-use super::{Test, duration, say, tame, worker};
-use crate::limits::{
-    CALIBRATION_RUNS, CALIBRATION_SETTLE_FACTOR, JOBS_MAX, PROGRESS_EVERY, RERUN_FACTOR_MAX, RERUN_MIN,
-};
-use crate::log;
+use super::compare::{Difference, Expected, places};
+use super::flags::Test;
+use super::progress::Progress;
+use super::run::worker::Worker;
+use super::run::{self, Comparison, Job, Mode, Run, Verdict};
+use super::text::announce;
+use crate::limits::{JOBS_MAX, PROGRESS_EVERY, RERUN_FACTOR_MAX, RERUN_MIN, WAITING_RUNS_MAX};
 use anyhow::Result;
-use futures_util::{StreamExt as _, stream};
+use futures_util::future::join_all;
 use mechi_apiserver::faults::Plan;
-use mechi_apiserver::shown_duration;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fmt;
-use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
-pub(super) const BROKEN: &str = "the command is broken: it fails without faults, so no seed is to blame";
+pub(crate) struct Pool<'a> {
+    pub(crate) test: &'a Test,
+    /// Becomes true when the user stops the program.
+    stop: watch::Receiver<bool>,
+    /// Becomes true when the search needs no further result.
+    cancellation: watch::Sender<bool>,
+
+    slot_count: Cell<usize>,
+    slots: Semaphore,
+    seats: Semaphore,
+
+    pub(crate) learned: RefCell<Learned>,
+    pub(crate) progress: RefCell<Progress>,
+}
+
+/// What the runs so far have shown.
+#[derive(Default)]
+pub(crate) struct Learned {
+    /// The runs without faults.
+    pub(crate) clean: Tally,
+    /// The first of them that has failed.
+    pub(crate) flake: Option<Run>,
+    pub(crate) expected: Expected,
+    /// `--settle`, or more if the operator pauses for longer without faults.
+    pub(crate) settle: Duration,
+    /// The longest time that the operator took to repair a difference.
+    recovery: Duration,
+    /// The places of the differences that are reported already.
+    lasting: BTreeSet<String>,
+    /// The user would not see that a worker's command hangs, so it is stopped after this time.
+    timeout: Option<Duration>,
+}
+
+/// How long a run waits if it goes wrong.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// `--patience`, for the repair of a difference.
+    Full,
+    /// As long as the operator has ever needed. That is enough for the rerun of a difference that has lasted.
+    Brief,
+    /// `--patience`, also for a retry after the command's failure.
+    UntilRetry,
+}
+
+impl<'a> Pool<'a> {
+    pub(crate) fn new(test: &'a Test, stop: watch::Receiver<bool>) -> Self {
+        let slot_count = match test.jobs {
+            Some(jobs) => jobs as usize,
+            // A run mostly waits.
+            None if test.explore => {
+                std::thread::available_parallelism().map_or(2, |count| 2 * count.get()).min(JOBS_MAX as usize)
+            }
+            None => 1,
+        };
+        let expected = Expected::ignoring(test.ignore.clone());
+
+        Self {
+            test,
+            stop,
+            cancellation: watch::Sender::new(false),
+            slot_count: Cell::new(slot_count),
+            slots: Semaphore::new(slot_count),
+            seats: Semaphore::new(WAITING_RUNS_MAX),
+            learned: RefCell::new(Learned {
+                expected,
+                settle: test.settle,
+                timeout: test.timeout,
+                ..Learned::default()
+            }),
+            progress: RefCell::new(Progress::new("runs", 0)),
+        }
+    }
+
+    /// Does a run in this process, with its output.
+    pub(crate) async fn run_here(&self, plan: Option<Plan>, mode: Mode<'_>) -> Result<Run> {
+        let job = Job { timeout: None, ..self.job(plan, Patience::Full) };
+        let run = run::once(self.test, &job, mode, self.stop.clone()).await?;
+        self.learn_recovery(&run);
+        Ok(run)
+    }
+
+    /// Does a run in a worker, as soon as a slot is free. Returns `None` if it is stopped or cancelled.
+    pub(crate) async fn run(&self, plan: Plan, patience: Patience) -> Result<Option<Run>> {
+        self.run_in(self.slot().await, plan, patience).await
+    }
+
+    /// Runs a plan several times side by side, and returns the runs that have ended.
+    pub(crate) async fn repeat(&self, plan: &Plan, patience: Patience, count: usize) -> Result<Vec<Run>> {
+        let results = join_all((0..count).map(|_| self.run(plan.clone(), patience))).await;
+        results.into_iter().filter_map(Result::transpose).collect()
+    }
+
+    pub(crate) async fn slot(&self) -> SemaphorePermit<'_> {
+        self.slots.acquire().await.expect("the semaphore is never closed")
+    }
+
+    /// Like [`Self::run`], for a caller that has a slot. The future must not be dropped: only a worker that is told to
+    /// stop ends its processes.
+    pub(crate) async fn run_in(
+        &self,
+        slot: SemaphorePermit<'_>,
+        plan: Plan,
+        patience: Patience,
+    ) -> Result<Option<Run>> {
+        if self.has_ended() {
+            return Ok(None);
+        }
+
+        let worker = Worker::prepare(&self.job(Some(plan), patience))?;
+        let code = tokio::select! {
+            code = worker.run(self.ended()) => code?,
+            never = self.hold_until_waiting(slot, &worker) => match never {},
+        };
+        if self.has_ended() {
+            return Ok(None);
+        }
+
+        let run = worker.result(code)?;
+        self.learn_recovery(&run);
+        Ok(Some(run))
+    }
+
+    /// Holds a run's slot, and later its seat, until this future is dropped.
+    async fn hold_until_waiting(&self, slot: SemaphorePermit<'_>, worker: &Worker) -> std::convert::Infallible {
+        worker.waiting().await;
+        let _seat = self.seats.acquire().await;
+
+        // A single slot may be all that keeps two runs from one port or file.
+        if self.slot_count() > 1 {
+            drop(slot);
+        }
+        std::future::pending().await
+    }
+
+    fn job(&self, plan: Option<Plan>, patience: Patience) -> Job {
+        let learned = self.learned.borrow();
+        let comparison = Comparison {
+            expected: learned.expected.clone(),
+            settle: learned.settle,
+            patience: if patience == Patience::Brief { learned.recovery } else { self.test.patience },
+            lasting: learned.lasting.clone(),
+            awaits_retry: patience == Patience::UntilRetry,
+        };
+        Job { plan, comparison: self.test.settles().then_some(comparison), timeout: learned.timeout }
+    }
+
+    pub(crate) fn slot_count(&self) -> usize {
+        self.slot_count.get()
+    }
+
+    /// Lets only one run happen at a time from now on. No run may be in progress.
+    pub(crate) fn serialize(&self) {
+        self.slots.forget_permits(self.slot_count.replace(1) - 1);
+    }
+
+    /// Does the work, and prints the progress meanwhile. Runs in this process have their own output.
+    pub(crate) async fn with_progress<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(work);
+        loop {
+            if let Ok(result) = tokio::time::timeout(PROGRESS_EVERY, &mut work).await {
+                return result;
+            }
+
+            let running = self.slot_count() - self.slots.available_permits();
+            let waiting = WAITING_RUNS_MAX - self.seats.available_permits();
+            let progress = self.progress.borrow();
+            if waiting > 0 {
+                announce(&format!("{progress}; running: {running}; waiting for --patience: {waiting}"));
+            } else if running > 0 {
+                announce(&format!("{progress}; running: {running}"));
+            }
+        }
+    }
+
+    /// Ends the runs in workers, and starts no more.
+    pub(crate) fn cancel(&self) {
+        self.cancellation.send_replace(true);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        *self.stop.borrow()
+    }
+
+    /// Whether the pool is stopped or cancelled.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.is_stopped() || *self.cancellation.borrow()
+    }
+
+    pub(crate) async fn ended(&self) {
+        let mut stop = self.stop.clone();
+        let mut cancellation = self.cancellation.subscribe();
+        tokio::select! {
+            _ = stop.wait_for(|is_stopped| *is_stopped) => {}
+            _ = cancellation.wait_for(|is_cancelled| *is_cancelled) => {}
+        }
+    }
+
+    pub(crate) fn differences(&self, run: &Run) -> Vec<Difference> {
+        match &run.state {
+            Some(state) if self.test.compares() => self.learned.borrow().expected.compare(state),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn verdict(&self, run: &Run) -> Verdict {
+        run.verdict(&self.differences(run))
+    }
+
+    /// The command's exit code if it has failed, and otherwise the verdict's.
+    pub(crate) fn exit_code(&self, run: &Run) -> u8 {
+        if run.code != 0 { run.code } else { self.verdict(run).exit_code() }
+    }
+
+    /// How often the runs without faults have failed.
+    pub(crate) fn clean(&self) -> Tally {
+        self.learned.borrow().clean
+    }
+
+    /// Learns from a run in which no fault was injected.
+    pub(crate) fn learn_clean(&self, run: &Run) {
+        let mut learned = self.learned.borrow_mut();
+        learned.clean.add(run.code != 0);
+        if let Some(state) = &run.state {
+            learned.expected.learn(state);
+        }
+        if run.code != 0 && learned.flake.is_none() {
+            learned.flake = Some(run.clone());
+        }
+    }
+
+    /// Derives the timeout of later runs from a usual one.
+    pub(crate) fn learn_duration(&self, usual: Duration) {
+        let retry = if self.test.operator.is_some() { self.test.patience } else { Duration::ZERO };
+        let timeout = self.test.timeout.unwrap_or(RERUN_MIN.max(usual * RERUN_FACTOR_MAX) + retry);
+        self.learned.borrow_mut().timeout = Some(timeout);
+    }
+
+    /// Spares later runs the wait for the repair of these differences.
+    pub(crate) fn learn_lasting(&self, differences: &[Difference]) {
+        self.learned.borrow_mut().lasting.insert(places(differences));
+    }
+
+    fn learn_recovery(&self, run: &Run) {
+        let Some(recovery) = run.recovery else { return };
+
+        let mut learned = self.learned.borrow_mut();
+        if recovery > learned.recovery * 2 {
+            announce(&format!("the operator recovers after a pause of {} s, which is no finding", recovery.as_secs()));
+        }
+        learned.recovery = learned.recovery.max(recovery);
+    }
+}
 
 /// How often runs of one kind have failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    pub(super) failed: u32,
-    pub(super) runs: u32,
+pub(crate) struct Tally {
+    pub(crate) failed: u32,
+    pub(crate) runs: u32,
 }
 
 impl Tally {
-    pub(super) fn add(&mut self, has_failed: bool) {
+    pub(crate) fn add(&mut self, has_failed: bool) {
         self.runs += 1;
         self.failed += u32::from(has_failed);
     }
@@ -34,211 +291,5 @@ impl Tally {
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} runs", self.failed, self.runs)
-    }
-}
-
-pub(super) struct Runs<'a> {
-    pub(super) test: &'a Test,
-    stop: watch::Receiver<bool>,
-    /// Runs at a time.
-    pub(super) jobs: usize,
-    /// The runs without faults.
-    pub(super) clean: Tally,
-    /// The first of them that has failed.
-    pub(super) flake: Option<Run>,
-    expected: Expected,
-    /// `--settle`, or more once the operator was seen to pause for longer.
-    pub(super) settle: Duration,
-    /// Nobody would see that a worker's command hangs, so it is stopped after this time.
-    timeout: Option<Duration>,
-}
-
-impl<'a> Runs<'a> {
-    pub(super) fn new(test: &'a Test, stop: watch::Receiver<bool>) -> Self {
-        // A run mostly waits.
-        let usual = std::thread::available_parallelism().map_or(2, |count| (2 * count.get()).min(JOBS_MAX as usize));
-        let jobs = test.jobs.map_or(if test.explore { usual } else { 1 }, |jobs| jobs as usize);
-        let expected = Expected::ignoring(test.ignore.clone());
-        let settle = duration(test.settle);
-        Self {
-            test,
-            stop,
-            jobs,
-            settle,
-            clean: Tally::default(),
-            flake: None,
-            expected,
-            timeout: test.timeout.map(duration),
-        }
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        *self.stop.borrow()
-    }
-
-    /// Lets later runs take some times as long as this.
-    pub(super) fn allow(&mut self, usual: Duration) {
-        let retry = duration(if self.test.operator.is_some() { self.test.patience } else { 0 });
-        self.timeout = Some(self.test.timeout.map_or(RERUN_MIN.max(usual * RERUN_FACTOR_MAX) + retry, duration));
-    }
-
-    /// Does a run in this process, with its output.
-    pub(super) async fn shown(&self, plan: Option<Plan>) -> Result<Run> {
-        let job = Job { timeout: None, ..self.job(plan, Duration::ZERO) };
-        self.test.once(job, Mode::Explained, &mut self.stop.clone()).await
-    }
-
-    /// Does a run in a worker.
-    pub(super) fn start(&self, plan: Plan) -> impl Future<Output = Result<Run>> + use<> {
-        self.start_patiently(plan, Duration::ZERO)
-    }
-
-    /// The same, but it waits so much longer for its final objects.
-    pub(super) fn start_patiently(&self, plan: Plan, more: Duration) -> impl Future<Output = Result<Run>> + use<> {
-        worker::delegate(self.job(Some(plan), more), self.stop.clone())
-    }
-
-    pub(super) async fn batch(&self, plans: impl IntoIterator<Item = Plan>) -> Result<Vec<Run>> {
-        let plans = plans.into_iter().take_while(|_| !self.is_stopped());
-        let runs: Vec<Result<Run>> =
-            stream::iter(plans).map(|plan| self.start(plan)).buffered(self.jobs).collect().await;
-        runs.into_iter().collect()
-    }
-
-    fn job(&self, plan: Option<Plan>, more: Duration) -> Job {
-        let comparison = self.test.settles().then(|| (self.expected.clone(), self.settle + more));
-        Job { plan, comparison, linger: more, timeout: self.timeout }
-    }
-
-    pub(super) fn differences(&self, run: &Run) -> Vec<Difference> {
-        run.state
-            .as_ref()
-            .filter(|_| self.test.compares())
-            .map(|state| self.expected.compare(state))
-            .unwrap_or_default()
-    }
-
-    /// The run's code, or 1 if only its objects differ.
-    pub(super) fn exit_code(&self, run: &Run) -> u8 {
-        run.code.max(u8::from(!self.differences(run).is_empty()))
-    }
-
-    /// Learns from a run in which no fault was injected.
-    pub(super) fn count_clean(&mut self, run: &Run) {
-        self.clean.add(run.code != 0);
-        run.state.iter().for_each(|state| self.expected.learn(state));
-        if run.code != 0 && self.flake.is_none() {
-            self.flake = Some(run.clone());
-        }
-    }
-
-    /// Runs the command without faults: alone, and then side by side. Returns the runs that have passed, or the exit
-    /// code if the command is broken or was stopped.
-    pub(super) async fn calibrate(&mut self) -> Result<Result<Vec<Run>, u8>> {
-        let clean = |count| std::iter::repeat_n(Plan::Listed(Vec::new()), count);
-        say("running the command without faults, to learn what it does");
-        let mut runs = self.batch(clean(1)).await?;
-        if runs.iter().all(|run| run.code != 0) {
-            runs.extend(self.batch(clean(1)).await?);
-        }
-        let Some(last) = runs.last().filter(|_| !self.is_stopped()) else { return Ok(Err(1)) };
-        if last.code != 0 {
-            show(last);
-            let is_seeded = self.test.seed.or(self.test.seeds).is_some();
-            say(&if is_seeded {
-                BROKEN.to_owned()
-            } else {
-                format!("it fails without faults: {}", super::verdict::last_words(last))
-            });
-            return Ok(Err(last.code));
-        }
-        self.allow(last.duration);
-        let mut more = self.batch(clean(CALIBRATION_RUNS)).await?;
-        // Of runs that need the same port or file, one passes.
-        if self.jobs > 1 && more.iter().filter(|run| run.code == 0).count() <= 1 {
-            let (jobs, failed) = (std::mem::replace(&mut self.jobs, 1), more.iter().find(|run| run.code != 0));
-            let alone = self.batch(clean(CALIBRATION_RUNS)).await?;
-            if let Some(failed) = failed.filter(|_| alone.iter().all(|run| run.code == 0) && !self.is_stopped()) {
-                say(&format!(
-                    "the command passes alone and fails side by side ({}), so it now runs one at a time; does it use a \
-                     fixed port or file?",
-                    super::verdict::last_words(failed)
-                ));
-                more = alone;
-            } else {
-                self.jobs = jobs;
-                more.extend(alone);
-            }
-        }
-        runs.extend(more);
-        let states: Vec<_> = runs.iter().filter_map(|run| run.state.as_ref()).collect();
-        if states.windows(2).any(|pair| pair[0] != pair[1]) && !self.is_stopped() {
-            runs = self.repeat_patiently(runs).await?;
-        }
-        if self.is_stopped() {
-            return Ok(Err(1));
-        }
-        runs.iter().for_each(|run| self.count_clean(run));
-        for pattern in self.expected.unused_patterns() {
-            say(&format!(
-                "--ignore '{}' matches no object without faults; names are RESOURCE/NAMESPACE/NAME",
-                tame(pattern)
-            ));
-        }
-        runs.retain(|run| run.code == 0);
-        if runs.is_empty() {
-            self.flake.iter().for_each(show);
-            say("it fails without faults in all runs that wait longer for their final objects");
-            return Ok(Err(1));
-        }
-        Ok(Ok(runs))
-    }
-
-    /// Replaces the passed runs by runs that settle for longer. On a busy machine, a run may end before the operator
-    /// has acted. Its missing objects would count as noise, and hide the bugs that lose them.
-    async fn repeat_patiently(&mut self, mut runs: Vec<Run>) -> Result<Vec<Run>> {
-        let (usual, passed) = (self.settle, runs.iter().filter(|run| run.code == 0).count());
-        self.settle = usual * CALIBRATION_SETTLE_FACTOR;
-        let seconds = self.settle.as_secs();
-        say(&format!("the runs without faults end with different objects; repeating them with --settle={seconds}s"));
-        let patient = self.batch(std::iter::repeat_n(Plan::Listed(Vec::new()), passed)).await?;
-        self.settle = usual;
-        if let Some(pause) = patient.iter().map(|run| run.pause).max().filter(|pause| *pause * 2 > usual) {
-            self.settle += pause;
-            let (pause, settle) = (pause.as_secs(), self.settle.as_secs());
-            say(&format!("the operator pauses for {pause} s without faults, so runs now settle for {settle} s"));
-        }
-        runs.retain(|run| run.code != 0);
-        runs.extend(patient);
-        Ok(runs)
-    }
-}
-
-/// Prints what a run in a worker has printed.
-pub(super) fn show(run: &Run) {
-    for text in [&run.output, &run.log].into_iter().filter(|text| !text.is_empty()) {
-        log::print(text.trim_end());
-    }
-}
-
-/// Tells now and then how far a search is.
-pub(super) struct Progress {
-    begun: Instant,
-    told: Instant,
-}
-
-impl Progress {
-    pub(super) fn new() -> Self {
-        Self { begun: Instant::now(), told: Instant::now() }
-    }
-
-    /// `most` is the time that the search has left.
-    pub(super) fn tell(&mut self, what: &str, done: usize, total: usize, most: Duration) {
-        if self.told.elapsed() >= PROGRESS_EVERY && (1..total).contains(&done) {
-            self.told = Instant::now();
-            let left = self.begun.elapsed().mul_f64((total - done) as f64 / done as f64);
-            let (time, end) = (left.min(most).as_secs() as i64, if left > most { " until --time ends" } else { "" });
-            say(&format!("{done} of {total} {what}; about {} left{end}", shown_duration(time)));
-        }
     }
 }

@@ -4,7 +4,8 @@
 //! role: the scheduler, the controllers and the simulated nodes. All lasting state is in the store, so any process may
 //! crash at any time.
 
-use super::{Nodes, spawn_roles};
+use super::flags::Nodes;
+use super::roles::spawn_roles;
 use crate::election::Election;
 use crate::limits::{DURABLE_NODES_LOOK, DURABLE_NODES_WAIT_MAX, DURABLE_STORE_LOOK, REVOKE_MAX};
 use crate::metrics::Metrics;

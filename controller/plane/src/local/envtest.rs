@@ -9,7 +9,7 @@
 use crate::panics;
 use crate::store::Store;
 use anyhow::{Context as _, Result, ensure};
-use mechi_apiserver::faults::{Faults, Injected, Plan, Program, Step};
+use mechi_apiserver::faults::{ExemptWrites, Faults, Injected, Plan, Program, Step};
 use mechi_apiserver::{ApiServer, Credentials, Options, SERVICE_NETWORK};
 use mechi_node::files::{find_program, replace};
 use serde::{Deserialize, Serialize};
@@ -28,10 +28,11 @@ const PLAN: &str = "plan";
 
 /// The injected faults, the trace and any panic of one server, or of all servers of a suite.
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct Record {
-    pub(super) faults: Vec<Injected>,
-    pub(super) trace: Vec<Step>,
-    pub(super) panic: Option<String>,
+pub(crate) struct Record {
+    pub(crate) faults: Vec<Injected>,
+    pub(crate) trace: Vec<Step>,
+    pub(crate) exempt_writes: ExemptWrites,
+    pub(crate) panic: Option<String>,
 }
 
 /// Serves Kubernetes' API without controllers, for envtest. Any other flag of the real kube-apiserver is refused
@@ -97,7 +98,12 @@ impl KubeApiserver {
         }
 
         let Some(folder) = exchange else { return Ok(()) };
-        let record = Record { faults: api.faults.injected(), trace: api.faults.trace(), panic: panics::take() };
+        let record = Record {
+            faults: api.faults.injected(),
+            trace: api.faults.trace(),
+            exempt_writes: api.faults.exempt_writes(),
+            panic: panics::take(),
+        };
         replace(&folder.join(format!("{}.json", std::process::id())), &serde_json::to_string(&record)?)
     }
 }
@@ -111,7 +117,7 @@ pub fn link(folder: &Path) -> Result<()> {
 
 /// Returns the variables that make a suite start servers with this plan. A Makefile often sets `KUBEBUILDER_ASSETS`
 /// itself, but `TEST_ASSET_*` take precedence.
-pub(super) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static str, PathBuf); 4]> {
+pub(crate) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static str, PathBuf); 4]> {
     make_links(folder)?;
     replace(&folder.join(PLAN), &serde_json::to_string(&plan)?)?;
     Ok([
@@ -123,7 +129,7 @@ pub(super) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static s
 }
 
 /// Joins the records of all servers that have stopped; `None` if there is none.
-pub(super) fn collect(folder: &Path) -> Result<Option<Record>> {
+pub(crate) fn collect(folder: &Path) -> Result<Option<Record>> {
     let mut joined: Option<Record> = None;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
@@ -135,6 +141,9 @@ pub(super) fn collect(folder: &Path) -> Result<Option<Record>> {
         let joined = joined.get_or_insert_default();
         joined.faults.extend(record.faults);
         joined.trace.extend(record.trace);
+        for (exemption, count) in record.exempt_writes {
+            *joined.exempt_writes.entry(exemption).or_default() += count;
+        }
         joined.panic = joined.panic.take().or(record.panic);
     }
     Ok(joined)

@@ -23,7 +23,7 @@ const LOCK: &str = "mechi-control.lock";
 const ADDRESS: &str = "address";
 
 /// Writes a file that only its owner can read. It never replaces one, which may be the user's own kubeconfig.
-pub(super) fn write_new(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn write_new(path: &Path, text: &str) -> Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::AlreadyExists) {
         bail!(

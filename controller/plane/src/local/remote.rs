@@ -26,12 +26,12 @@ pub enum Output {
 }
 
 impl Remote {
-    pub(super) fn of(kubeconfig: PathBuf) -> Self {
+    pub(crate) fn of(kubeconfig: PathBuf) -> Self {
         Self { kubeconfig: Some(kubeconfig) }
     }
 
     /// Returns the table that `failing` prints.
-    pub(super) async fn failing_table(&self) -> Result<String> {
+    pub(crate) async fn failing_table(&self) -> Result<String> {
         Ok(table(self.send("GET", "failing").await?.items("items")))
     }
 

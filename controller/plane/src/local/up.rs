@@ -6,9 +6,10 @@
 
 use super::durable::Durable;
 use super::files::{DataDir, keep_kubeconfig, write_new};
+use super::flags::{Addresses, Nodes};
+use super::in_memory::Plane;
 use super::members::Members;
 use super::remote::seconds;
-use super::{Addresses, Nodes, Plane};
 use crate::election::Election;
 use crate::limits::{COMPACTION_SECONDS, MEMBERS_MAX};
 use crate::migrate;
@@ -179,15 +180,15 @@ impl Up {
         // The credentials end with this process, so the kubeconfig is removed even if the user has named it.
         let folder = temporary_folder()?;
         let path = std::path::absolute(self.kubeconfig.clone().unwrap_or_else(|| folder.path().join("kubeconfig")))?;
-        write_new(&path, &plane.kubeconfig(false))?;
+        write_new(&path, &plane.kubeconfig())?;
         let path = tempfile::TempPath::try_from_path(path)?;
         tracing::info!("the objects are in memory; only --data-dir or --endpoints keeps them");
         announce(plane.address, &path, ready)?;
 
         // A closed channel also means that the program ends.
         let _ = plane.during(stop.changed()).await?;
-        tracing::info!("{}", plane.history.summary());
-        Ok(plane.history.violations() == 0)
+        tracing::info!("{}", plane.audit_summary());
+        Ok(!plane.has_violations())
     }
 
     /// Starts the store of `--data-dir`, runs the control plane on it, and stops the store.

@@ -1,95 +1,109 @@
-//! Writes the result of a search: as JUnit XML, and for each finding a replay file and a log.
+//! The result of a search as JUnit XML.
 
-use super::run::Run;
-use super::state::Difference;
-use super::verdict::line_of;
-use super::{name_of, replay};
+use super::replay_file::check_writable;
+use crate::explore::run::Verdict;
 use anyhow::{Context as _, Result, ensure};
-use mechi_apiserver::faults::{Fault, Injected};
-use std::fmt::Write as _;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-const XML: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
+const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
 
-/// One test case of a JUnit report.
-pub(super) struct Case {
-    pub(super) name: String,
-    pub(super) duration: Duration,
-    pub(super) outcome: Outcome,
+/// One test case.
+pub(crate) struct Case {
+    pub(crate) name: String,
+    pub(crate) duration: Duration,
+    pub(crate) outcome: Outcome,
 }
 
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Passed,
-    /// With the reason.
-    Skipped(String),
-    /// With a headline and a text.
-    Failed(String, String),
+    Skipped {
+        reason: String,
+    },
+    /// JUnit has no third verdict, so it becomes a failure of the type `suspicious`.
+    Suspicious {
+        headline: String,
+        text: String,
+    },
+    Failed {
+        headline: String,
+        text: String,
+    },
 }
 
-/// The name of the test case that injects these faults.
-pub(super) fn case_name(faults: &[Fault]) -> String {
-    let name = |one: &Fault| format!("{} at step {} of {}", name_of(one.fault), one.nth, one.object);
-    faults.iter().map(name).collect::<Vec<_>>().join(", and ")
+impl Outcome {
+    pub(crate) fn new(verdict: Verdict, headline: &str, text: &str) -> Self {
+        let headline = headline.to_owned();
+        let text = text.to_owned();
+        match verdict {
+            Verdict::Passed => Self::Passed,
+            Verdict::Suspicious => Self::Suspicious { headline, text },
+            Verdict::Failed => Self::Failed { headline, text },
+        }
+    }
+}
+
+impl Case {
+    /// The case for the runs without faults, and for the search as a whole.
+    pub(crate) fn without_faults(outcome: Outcome) -> Self {
+        Self { name: "without faults".to_owned(), duration: Duration::ZERO, outcome }
+    }
+
+    pub(crate) fn verdict(&self) -> Verdict {
+        match self.outcome {
+            Outcome::Passed | Outcome::Skipped { .. } => Verdict::Passed,
+            Outcome::Suspicious { .. } => Verdict::Suspicious,
+            Outcome::Failed { .. } => Verdict::Failed,
+        }
+    }
+
+    fn to_xml(&self) -> String {
+        let content = match &self.outcome {
+            Outcome::Passed => String::new(),
+            Outcome::Skipped { reason } => format!(r#"<skipped message="{}"/>"#, escaped(reason)),
+            Outcome::Suspicious { headline, text } => {
+                format!(r#"<failure type="suspicious" message="{}">{}</failure>"#, escaped(headline), escaped(text))
+            }
+            Outcome::Failed { headline, text } => {
+                format!(r#"<failure message="{}">{}</failure>"#, escaped(headline), escaped(text))
+            }
+        };
+
+        let name = escaped(&self.name);
+        let seconds = self.duration.as_secs_f64();
+        format!(r#"<testcase classname="faults" name="{name}" time="{seconds:.3}">{content}</testcase>"#)
+    }
 }
 
 /// Checks before the first run that the file can be written, and would replace only XML.
-pub(super) fn check_junit(path: &Path) -> Result<()> {
+pub(crate) fn check_target(path: &Path) -> Result<()> {
     if path.is_file() {
         let mut start = Vec::new();
         std::fs::File::open(path)?.take(1).read_to_end(&mut start)?;
         ensure!(matches!(start[..], [] | [b'<']), "--junit would overwrite {}, which is not XML", path.display());
     }
-    replay::check_writable("--junit", path)
+    check_writable("--junit", path)
 }
 
-pub(super) fn write_junit(path: &Path, cases: &[Case]) -> Result<()> {
-    let count = |is: fn(&Outcome) -> bool| cases.iter().filter(|case| is(&case.outcome)).count();
-    let (failures, skipped) =
-        (count(|it| matches!(it, Outcome::Failed(..))), count(|it| matches!(it, Outcome::Skipped(_))));
+pub(crate) fn write(path: &Path, cases: &[Case]) -> Result<()> {
+    let failures = cases.iter().filter(|case| case.verdict() != Verdict::Passed).count();
+    let skipped = cases.iter().filter(|case| matches!(case.outcome, Outcome::Skipped { .. })).count();
     let counts = format!(r#"tests="{}" failures="{failures}" errors="0" skipped="{skipped}""#, cases.len());
-    let mut xml = format!("{XML}<testsuites {counts}>\n<testsuite name=\"mechi-control\" {counts}>\n");
-    for Case { name, duration, outcome } in cases {
-        let inner = match outcome {
-            Outcome::Passed => String::new(),
-            Outcome::Skipped(why) => format!(r#"<skipped message="{}"/>"#, escaped(why)),
-            Outcome::Failed(what, text) => {
-                format!(r#"<failure message="{}">{}</failure>"#, escaped(what), escaped(text))
-            }
-        };
-        let (name, time) = (escaped(name), duration.as_secs_f64());
-        writeln!(xml, r#"<testcase classname="faults" name="{name}" time="{time:.3}">{inner}</testcase>"#)?;
+
+    let mut xml = format!("{DECLARATION}\n<testsuites {counts}>\n<testsuite name=\"mechi-control\" {counts}>\n");
+    for case in cases {
+        xml += &case.to_xml();
+        xml.push('\n');
     }
-    std::fs::write(path, xml + "</testsuite>\n</testsuites>\n").with_context(|| format!("write {}", path.display()))
+    xml += "</testsuite>\n</testsuites>\n";
+
+    std::fs::write(path, xml).with_context(|| format!("write {}", path.display()))
 }
 
-/// XML has no way to write most control characters.
 fn escaped(text: &str) -> String {
+    // XML has no way to write most control characters.
     let is_invalid =
         |letter: char| (letter.is_control() && letter != '\n') || matches!(letter, '\u{fffe}' | '\u{ffff}');
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace(is_invalid, " ")
-}
-
-/// Saves a failed run in a folder, and returns the path of its replay file. The name follows from the faults, so a
-/// later search replaces only the files of the same finding.
-pub(super) fn save(folder: &Path, faults: &[Injected], run: &Run, differences: &[Difference]) -> Result<PathBuf> {
-    let planned: Vec<Fault> = faults.iter().map(|one| one.fault.clone()).collect();
-    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(case_name(&planned)) as u32;
-    let kinds: Vec<String> = planned.iter().map(|one| name_of(one.fault)).collect();
-    let path = folder.join(format!("{}-{hash:08x}.jsonl", kinds.join("-")));
-    replay::write(&path, faults)?;
-    write_log(&path.with_extension("log"), run, differences)?;
-    Ok(path)
-}
-
-pub(super) fn write_log(path: &Path, run: &Run, differences: &[Difference]) -> Result<()> {
-    let differences: String = differences.iter().map(|difference| format!("{difference}\n")).collect();
-    let (steps, Run { output, log, .. }) = (run.trace.iter().map(|step| line_of(step) + "\n").collect::<String>(), run);
-    let text = format!(
-        "== The command's output\n{output}\n== Differences of the final objects\n{differences}\n== Steps\n{steps}\n\
-         == The output of the operator and the control plane\n{log}"
-    );
-    std::fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }

@@ -1,65 +1,130 @@
-//! Runs the process of `--operator` as a Deployment would: whenever it ends, it starts again.
+//! Runs the process of `--operator` as a Deployment would: whenever it ends, it starts again. Each exit is recorded.
 
+use super::bed::Bed;
 use super::process::Process;
-use crate::limits::{OPERATOR_BUSY_MAX, OPERATOR_QUIET, OPERATOR_RESTART_PAUSE, OPERATOR_START_MAX, RUN_POLL};
+use crate::explore::text::announce;
+use crate::limits::{
+    OPERATOR_BUSY_MAX, OPERATOR_EXITS_MAX, OPERATOR_QUIET, OPERATOR_RESTART_PAUSE, OPERATOR_START_MAX, RUN_POLL,
+};
 use anyhow::{Context as _, Result};
-use mechi_apiserver::ApiServer;
+use mechi_apiserver::faults::{Faults, Step};
 use rustix::process::Signal;
-use std::time::Instant;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Runs the operator until it fails in a way that no fault explains, and returns why. `is_up` tells whether it has
-/// finished its start.
-pub(super) async fn keep(api: &ApiServer, mut command: Command, is_up: &watch::Sender<bool>) -> Result<String> {
-    loop {
+/// Begins the line that follows an operator's last output in the log.
+pub(crate) const EXIT_NOTICE: &str = "the operator exits with";
+
+/// An exit that the operator has chosen itself.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Exit {
+    code: u8,
+    is_during_start: bool,
+}
+
+impl Exit {
+    /// Whether a running operator has failed. Many operators exit on purpose if their start fails, or a watch ends.
+    pub(crate) fn is_crash(&self) -> bool {
+        self.code != 0 && !self.is_during_start
+    }
+}
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let when = if self.is_during_start { " during its start" } else { "" };
+        write!(f, "{EXIT_NOTICE} {}{when}", self.code)
+    }
+}
+
+/// Runs the operator until another start makes no sense, and returns why. `is_up` tells whether it has started.
+pub(super) async fn supervise(
+    bed: &Bed,
+    mut command: Command,
+    is_up: &watch::Sender<bool>,
+    exits: &mut Vec<Exit>,
+) -> Result<String> {
+    let faults = bed.faults();
+    while exits.len() < OPERATOR_EXITS_MAX {
         let mut process = Process::spawn(&mut command, true).context("run the --operator")?;
-        let start = async {
-            if has_started(api).await {
+        let failed_start = async {
+            if wait_for_start(faults).await {
                 is_up.send_replace(true);
                 std::future::pending().await
             }
         };
-        let exit = tokio::select! {
-            () = start => return Ok(format!("the operator has sent no request within {OPERATOR_START_MAX:?}")),
-            () = api.faults.crash() => None,
+        let exit_code = tokio::select! {
+            () = failed_start => return Ok(format!("the operator has sent no request within {OPERATOR_START_MAX:?}")),
+            () = faults.crash() => None,
             code = process.wait() => Some(code?),
         };
-        is_up.send_replace(false);
+
+        let was_up = is_up.send_replace(false);
         process.send(Signal::KILL);
-        match exit {
-            Some(code) if api.faults.injected().is_empty() => {
+        match exit_code {
+            Some(code) if faults.last_injection().is_none() => {
                 return Ok(format!("the operator has exited with {code} before any fault"));
             }
             Some(code) => {
-                api.faults.note(&format!("the operator exits with {code}, and starts again"));
+                let exit = Exit { code, is_during_start: !was_up };
+                exits.push(exit);
+
+                let notice = format!("{exit}, and starts again");
+                announce(&notice);
+                faults.note(&notice);
                 sleep(OPERATOR_RESTART_PAUSE).await;
             }
             None => {
                 process.wait().await?;
-                api.faults.note("the operator is killed, and starts again");
+                faults.note("the operator is killed, and starts again");
             }
         }
-        api.release_leases().await?;
+        bed.release_leases().await?;
     }
+    Ok(format!("the operator has exited {OPERATOR_EXITS_MAX} times"))
 }
 
-/// Waits until the new process has opened its watches and is idle, or has been polling for a while.
-async fn has_started(api: &ApiServer) -> bool {
-    let (before, begun) = (api.faults.requests(), Instant::now());
-    let (mut seen, mut first, mut last) = (before, None, begun);
-    while first.is_some() || begun.elapsed() < OPERATOR_START_MAX {
-        sleep(RUN_POLL).await;
-        let now = api.faults.requests();
-        if std::mem::replace(&mut seen, now) != now {
-            last = Instant::now();
-            first.get_or_insert(last);
+/// Waits until the new process watches and is idle, polls, or has been busy for a while. Returns false if it is silent.
+async fn wait_for_start(faults: &Faults) -> bool {
+    let earlier = faults.requests();
+    let earlier_steps = faults.trace().len();
+
+    let begun = Instant::now();
+    while faults.requests() == earlier {
+        if begun.elapsed() >= OPERATOR_START_MAX {
+            return false;
         }
-        let is_idle = seen.watches > before.watches && last.elapsed() >= OPERATOR_QUIET;
-        if is_idle || first.is_some_and(|first| first.elapsed() >= OPERATOR_BUSY_MAX) {
-            return true;
+        sleep(RUN_POLL).await;
+    }
+
+    let first_request = Instant::now();
+    let mut last_request = first_request;
+    let mut seen = faults.requests();
+    while first_request.elapsed() < OPERATOR_BUSY_MAX {
+        sleep(RUN_POLL).await;
+        if faults.requests() != seen {
+            seen = faults.requests();
+            last_request = Instant::now();
+        }
+
+        let has_started = if seen.watches > earlier.watches {
+            last_request.elapsed() >= OPERATOR_QUIET
+        } else {
+            is_polling(&faults.trace()[earlier_steps..])
+        };
+        if has_started {
+            break;
         }
     }
-    false
+    true
+}
+
+/// Whether the last step repeats a successful list after a pause.
+fn is_polling(steps: &[Step]) -> bool {
+    let [.., earlier, later] = steps else { return false };
+    let are_lists = [earlier, later].iter().all(|step| step.what == "list" && step.fault.is_none());
+    are_lists && earlier.object == later.object && Duration::from_millis(later.ms - earlier.ms) >= OPERATOR_QUIET
 }

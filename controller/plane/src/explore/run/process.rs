@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 /// The variable with the scratch folder of a run. All its processes inherit it.
-pub(super) const FOLDER: &str = "MECHI_TEST_DIR";
+pub(super) const FOLDER_VARIABLE: &str = "MECHI_TEST_DIR";
 
 /// A process. Dropping it kills it, with its group if it has one.
 pub(super) struct Process {
@@ -22,7 +22,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// A group of its own lets this end what the process leaves running. Such a group cannot read a terminal.
+    /// Starts a process. With a group of its own, its children end with it, but it cannot read a terminal.
     pub(super) fn spawn(command: &mut Command, has_group: bool) -> Result<Self> {
         if has_group {
             command.process_group(0);
@@ -43,12 +43,13 @@ impl Process {
         Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8)
     }
 
-    /// The same, but after `stop` it gets SIGTERM, and `graces` times [`STOP_MAX`] later SIGKILL.
+    /// Waits for its exit. After `stop` it gets SIGTERM, and `graces` times [`STOP_MAX`] later SIGKILL.
     pub(super) async fn wait_or_end(&mut self, stop: impl Future<Output = ()>, graces: u32) -> Result<u8> {
         tokio::select! {
             code = self.wait() => return code,
             () = stop => self.send(Signal::TERM),
         }
+
         if let Ok(code) = tokio::time::timeout(STOP_MAX * graces, self.wait()).await {
             return code;
         }
@@ -73,22 +74,39 @@ pub(super) fn shell(script: &OsStr) -> Command {
 
 /// Ends the processes of a run that have left their group, as envtest's servers do. Only Linux lists them.
 pub(super) async fn end_strays(folder: &Path) {
-    let (mark, begun) = ([FOLDER.as_bytes(), b"=", folder.as_os_str().as_bytes()].concat(), Instant::now());
+    let begun = Instant::now();
+    let mut has_strays = signal_strays(folder, Signal::TERM);
+    while has_strays && begun.elapsed() < STOP_MAX {
+        sleep(RUN_POLL).await;
+        has_strays = !strays(folder).is_empty();
+    }
+
+    if has_strays {
+        signal_strays(folder, Signal::KILL);
+    }
+}
+
+/// Returns whether the signal has reached any process.
+fn signal_strays(folder: &Path, signal: Signal) -> bool {
+    let mut has_reached = false;
+    for pid in strays(folder) {
+        has_reached |= kill_process(pid, signal).is_ok();
+    }
+    has_reached
+}
+
+/// Finds the processes that have the run's folder in their environment.
+fn strays(folder: &Path) -> Vec<Pid> {
+    let mark = [FOLDER_VARIABLE.as_bytes(), b"=", folder.as_os_str().as_bytes()].concat();
     let is_marked = |process: &std::fs::DirEntry| {
         let variables = std::fs::read(process.path().join("environ")).unwrap_or_default();
         variables.split(|byte| *byte == 0).any(|variable| variable == mark)
     };
-    let send = |signal: Option<Signal>| {
-        let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_marked);
-        let pids = processes.filter_map(|process| Pid::from_raw(process.file_name().to_str()?.parse().ok()?));
-        pids.filter(|pid| signal.is_none_or(|signal| kill_process(*pid, signal).is_ok())).count()
-    };
-    let mut left = send(Some(Signal::TERM));
-    while left > 0 && begun.elapsed() < STOP_MAX {
-        sleep(RUN_POLL).await;
-        left = send(None);
-    }
-    if left > 0 {
-        send(Some(Signal::KILL));
-    }
+
+    let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
+    processes
+        .flatten()
+        .filter(is_marked)
+        .filter_map(|process| Pid::from_raw(process.file_name().to_str()?.parse().ok()?))
+        .collect()
 }

@@ -1,123 +1,191 @@
 //! Which faults a search tries, and in which order. A search may run out of time, so the likeliest come first.
 
+use crate::explore::random_names::RandomNames;
 use crate::limits::PARTNERS_MAX;
-use mechi_apiserver::faults::{Fault, Kind, Source, Step};
+use mechi_apiserver::faults::{Fault, Kind, Step, StepClass};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A step's rank grows by one for each earlier step of its sort, up to this.
+const REPETITION_PENALTY_MAX: usize = 4;
+
+/// Added to the rank of a write that changes nothing.
+const IDLE_PENALTY: usize = 3;
+
+/// Added to the rank of a step that only some runs have.
+const RARITY_PENALTY: usize = 2;
+
 /// Chooses faults from traces.
-#[derive(Clone, Copy)]
 pub(super) struct Chooser<'a> {
     /// The kinds of `--faults`; empty for the default ones.
-    pub(super) kinds: &'a [Kind],
+    kinds: &'a [Kind],
+    random_names: RandomNames,
 }
 
-impl Chooser<'_> {
-    /// Every fault that fits a step of a run without faults. Steps that only some of the runs have come later.
-    pub(super) fn singles(self, traces: &[&[Step]]) -> Vec<Fault> {
-        let mut found = BTreeMap::<Fault, ((usize, usize), usize)>::new();
+struct Candidate {
+    fault: Fault,
+    /// Lower ranks are tried first.
+    rank: usize,
+    /// The position of its step in the trace.
+    position: usize,
+}
+
+/// A fault that was harmless alone, and those that could follow it.
+pub(super) struct Partners {
+    pub(super) first: Fault,
+    pub(super) seconds: Vec<Fault>,
+}
+
+impl<'a> Chooser<'a> {
+    /// Learns the random names from the traces of runs without faults.
+    pub(super) fn new(kinds: &'a [Kind], traces: &[&[Step]]) -> Self {
+        let names: Vec<BTreeSet<&str>> =
+            traces.iter().map(|trace| trace.iter().map(|step| step.object.as_str()).collect()).collect();
+        Self { kinds, random_names: RandomNames::learn(&names) }
+    }
+
+    /// Every fault that fits a step of these runs.
+    pub(super) fn singles(&self, traces: &[&[Step]]) -> Vec<Fault> {
+        let mut by_fault = BTreeMap::<Fault, Vec<Candidate>>::new();
         for trace in traces {
-            for (rank, fault) in self.ranked(trace) {
-                found.entry(fault).or_insert((rank, 0)).1 += 1;
+            for candidate in self.candidates(&self.repeatable(trace)) {
+                by_fault.entry(candidate.fault.clone()).or_default().push(candidate);
             }
         }
-        let mut all: Vec<_> = found.into_iter().collect();
-        all.sort_by_key(|(_, ((rank, position), seen))| (rank + 2 * usize::from(*seen < traces.len()), *position));
-        all.into_iter().map(|(fault, _)| fault).collect()
+
+        let mut candidates = Vec::new();
+        for (fault, of_runs) in by_fault {
+            let penalty = if of_runs.len() < traces.len() { RARITY_PENALTY } else { 0 };
+            candidates.push(Candidate { fault, rank: of_runs[0].rank + penalty, position: of_runs[0].position });
+        }
+        candidates.sort_by_key(|candidate| (candidate.rank, candidate.position));
+        candidates.into_iter().map(|candidate| candidate.fault).collect()
     }
 
     /// The faults that fit the steps behind the fault of a run: first those that hit its recovery.
-    pub(super) fn partners(self, trace: &[Step]) -> Vec<Fault> {
-        let behind = trace.iter().position(|step| step.fault.is_some()).map_or(&[][..], |at| &trace[at + 1..]);
-        let mut all = self.ranked(behind);
-        all.sort_by_key(|((rank, position), _)| 2 * rank + position);
-        all.into_iter().take(PARTNERS_MAX).map(|(_, fault)| fault).collect()
+    pub(super) fn partners(&self, trace: &[Step]) -> Vec<Fault> {
+        let Some(position) = trace.iter().position(|step| step.fault.is_some()) else { return Vec::new() };
+
+        let mut candidates = self.candidates(&self.repeatable(trace)[position + 1..]);
+        candidates.sort_by_key(|candidate| 2 * candidate.rank + candidate.position);
+        candidates.into_iter().take(PARTNERS_MAX).map(|candidate| candidate.fault).collect()
     }
 
-    /// Each fitting fault with its rank and its step's position. The first step of each sort outranks its repetitions.
-    fn ranked(self, trace: &[Step]) -> Vec<((usize, usize), Fault)> {
-        let (mut sorts, mut seen, mut all) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        for (position, step) in trace.iter().enumerate().filter(|(_, step)| step.nth > 0) {
-            let earlier: &mut usize = sorts.entry((&step.object, &step.what, step.is_change)).or_default();
-            let lateness = std::mem::replace(earlier, *earlier + 1).min(4) + if step.is_change { 0 } else { 3 };
-            for kind in step.fits.iter().copied().filter(|kind| self.is_wanted(*kind, step)) {
+    /// Names and numbers the steps so that a plan finds them in another run: a random name gives way to its pattern.
+    pub(super) fn repeatable(&self, trace: &[Step]) -> Vec<Step> {
+        let mut counts = BTreeMap::<(&str, Option<StepClass>), u64>::new();
+        let mut steps = Vec::new();
+        for step in trace {
+            // As in the server, a pattern counts every step that it matches.
+            for pattern in self.random_names.matching(&step.object) {
+                *counts.entry((pattern, step.class())).or_default() += 1;
+            }
+
+            let object = self.random_names.generalize(&step.object);
+            let nth = if object == step.object || step.nth == 0 { step.nth } else { counts[&(object, step.class())] };
+            steps.push(Step { object: object.to_owned(), nth, ..step.clone() });
+        }
+        steps
+    }
+
+    fn candidates(&self, steps: &[Step]) -> Vec<Candidate> {
+        let mut counts = BTreeMap::new();
+        let mut seen = BTreeSet::new();
+        let mut candidates = Vec::new();
+        for (position, step) in steps.iter().enumerate().filter(|(_, step)| step.nth > 0) {
+            let count: &mut usize = counts.entry((&step.object, &step.what, step.is_change)).or_default();
+            let repetitions = *count;
+            *count += 1;
+
+            let is_idle = step.class() == Some(StepClass::Write) && !step.is_change;
+            let penalty = repetitions.min(REPETITION_PENALTY_MAX) + if is_idle { IDLE_PENALTY } else { 0 };
+            for kind in step.fits.iter().copied().filter(|kind| self.is_wanted(*kind, step, repetitions)) {
                 let fault = Fault { fault: kind, object: step.object.clone(), nth: step.nth };
-                // The servers of an envtest suite count separately.
+                // The servers of an envtest suite count separately, so a number can repeat.
                 if seen.insert(fault.clone()) {
-                    all.push(((lateness + tier(kind, step), position), fault));
+                    candidates.push(Candidate { fault, rank: base_rank(kind, step) + penalty, position });
                 }
             }
         }
-        all
+        candidates
     }
 
-    fn is_wanted(self, kind: Kind, step: &Step) -> bool {
-        let is_default = match kind {
+    fn is_wanted(&self, kind: Kind, step: &Step, repetitions: usize) -> bool {
+        match kind {
+            // Only a write that changes its object gets a conflict.
+            Kind::Conflict if !step.is_change => false,
+            _ if !self.kinds.is_empty() => self.kinds.contains(&kind),
             Kind::LostNode => false,
             // A restart loses the response, too.
             Kind::Timeout => !step.fits.contains(&Kind::Restart),
+            // Programs rarely tell these from 503, so one step of each sort is enough.
+            Kind::Refuse429 | Kind::Refuse500 | Kind::RefuseRead429 | Kind::RefuseRead500 => repetitions == 0,
             _ => true,
-        };
-        // Only a write that changes its object gets a conflict.
-        (step.is_change || kind != Kind::Conflict)
-            && if self.kinds.is_empty() { is_default } else { self.kinds.contains(&kind) }
+        }
     }
 }
 
 /// Lower for faults that break programs more often: those that interrupt a reconcile, and then stale caches.
-fn tier(kind: Kind, step: &Step) -> usize {
+fn base_rank(kind: Kind, step: &Step) -> usize {
     match kind {
-        Kind::Restart | Kind::Timeout | Kind::CrashAfter | Kind::Conflict => 0,
-        Kind::Lose if step.source == Source::Event && step.what == "DELETED" => 0,
+        Kind::Restart | Kind::Timeout | Kind::CrashAfter | Kind::Conflict | Kind::Refuse503 => 0,
+        Kind::Lose if step.what == "DELETED" => 0,
         Kind::Lose | Kind::Delay | Kind::Stall => 1,
+        // Lists and watches mostly come from a library's informer, and gets from the program's own code.
+        Kind::RefuseRead503 if step.what == "get" => 1,
         Kind::CrashBefore | Kind::Compact => 2,
-        Kind::Close | Kind::DeadNode | Kind::LostNode => 3,
+        Kind::Close | Kind::DeadNode | Kind::LostNode | Kind::RefuseRead503 => 3,
+        Kind::Refuse429 | Kind::Refuse500 => 4,
+        Kind::RefuseRead429 | Kind::RefuseRead500 => 6,
     }
-}
-
-/// The objects that only one of several runs has. Their names are random, so no plan would reach them.
-pub(super) fn random_names<'a>(traces: &[&'a [Step]]) -> BTreeSet<&'a str> {
-    let mut runs = BTreeMap::<&str, usize>::new();
-    for trace in traces.iter().filter(|_| traces.len() > 2) {
-        let objects: BTreeSet<&str> = trace.iter().filter(|step| step.nth > 0).map(|step| &*step.object).collect();
-        objects.into_iter().for_each(|object| *runs.entry(object).or_default() += 1);
-    }
-    runs.into_iter().filter_map(|(object, count)| (count == 1).then_some(object)).collect()
 }
 
 /// The pairs of a search, in turns: each first fault with its best partner, then each with its second best.
-pub(super) fn pairs(partners: &[(Fault, Vec<Fault>)]) -> impl Iterator<Item = Vec<Fault>> {
-    let turn = move |at| partners.iter().filter_map(move |(first, all): &(_, Vec<Fault>)| Some([first, all.get(at)?]));
-    (0..PARTNERS_MAX).flat_map(turn).map(|pair: [&Fault; 2]| pair.map(Clone::clone).into())
+pub(super) fn pairs(all: &[Partners]) -> impl Iterator<Item = Vec<Fault>> {
+    (0..PARTNERS_MAX).flat_map(move |turn| {
+        all.iter().filter_map(move |partners| Some(vec![partners.first.clone(), partners.seconds.get(turn)?.clone()]))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::test::report::case_name;
+    use crate::explore::report::case_name;
+    use mechi_apiserver::faults::Source;
 
     fn write(object: &str, nth: u64, is_change: bool) -> Step {
         let fits = vec![Kind::Restart, Kind::Conflict, Kind::Timeout];
         Step { nth, is_change, fits, ..Step::new(Source::Program, "update", object) }
     }
 
+    fn singles(kinds: &[Kind], traces: &[&[Step]]) -> String {
+        case_name(&Chooser::new(kinds, traces).singles(traces)).replace(" at step ", "").replace(" and", "")
+    }
+
     #[test]
     fn first_writes_come_before_repeated_rare_and_idle_ones_and_only_fitting_kinds_are_tried() {
-        let all = [write("a", 1, true), write("a", 2, true), write("a", 3, false), write("b", 1, true)];
-        let other = [&all[..], &[write("rare", 1, true), Step::new(Source::Test, "create", "c")]].concat();
-        let order = |kinds| case_name(&Chooser { kinds }.singles(&[&all, &other])).replace(" at step ", "");
+        let usual = [write("a", 1, true), write("a", 2, true), write("a", 3, false), write("b", 1, true)];
+        let other = [&usual[..], &[write("rare", 1, true), Step::new(Source::Test, "create", "c")]].concat();
+
         let expected = "conflict1 of a, restart1 of a, conflict1 of b, restart1 of b, conflict2 of a, restart2 of a, \
                         conflict1 of rare, restart1 of rare, restart3 of a";
-        assert_eq!(random_names(&[&all, &all, &other]), ["rare"].into());
-        assert_eq!(order(&[]).replace(" and", ""), expected);
-        assert_eq!(order(&[Kind::Timeout]).matches("timeout").count(), 5);
+        assert_eq!(singles(&[], &[&usual, &other]), expected);
+        assert_eq!(singles(&[Kind::Timeout], &[&usual, &other]).matches("timeout").count(), 5);
+    }
+
+    #[test]
+    fn a_random_name_is_counted_with_all_names_that_its_pattern_matches() {
+        let run = |name| [write("r//web-config", 1, true), write(name, 1, true)];
+        let found = singles(&[Kind::Restart], &[&run("r//web-x7"), &run("r//web-k2p")]);
+        assert_eq!(found, "restart1 of r//web-config, restart2 of r//web-{random}");
     }
 
     #[test]
     fn a_fault_is_paired_with_the_steps_of_its_own_recovery() {
         let hit = Step { fault: Some(Kind::Restart), ..write("a", 1, true) };
-        let partners = Chooser { kinds: &[Kind::Restart] }.partners(&[write("b", 1, true), hit, write("a", 2, true)]);
+        let seconds = Chooser::new(&[Kind::Restart], &[]).partners(&[write("b", 1, true), hit, write("a", 2, true)]);
         let first = Fault { fault: Kind::Restart, object: "a".to_owned(), nth: 1 };
-        let all: Vec<_> = pairs(&[(first, partners)]).map(|pair| case_name(&pair)).collect();
-        assert_eq!(all, ["restart at step 1 of a, and restart at step 2 of a"]);
+
+        let names: Vec<_> = pairs(&[Partners { first, seconds }]).map(|pair| case_name(&pair)).collect();
+        assert_eq!(names, ["restart at step 1 of a, and restart at step 2 of a"]);
     }
 }

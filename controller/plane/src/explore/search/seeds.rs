@@ -1,162 +1,237 @@
-//! The search of `--seed` and `--seeds`: many random faults in each run, until one fails; then those that matter.
+//! The search of `--seed` and `--seeds`: many random faults in each run, until one goes wrong; then those that matter.
 
-use super::report::{self, Case, Outcome};
-use super::run::Run;
-use super::runs::{self, BROKEN, Progress, Runs};
-use super::shrink::{End, Rerun, Shrinker};
-use super::verdict::{self, Verdict};
-use super::{replay, say, sentences, tell};
-use crate::limits::SHRINK_RUNS_MAX;
+use super::shrink::{End, Rerun, Shrinker, Shrunk};
+use crate::explore::calibrate::{BROKEN, Calibration, calibrate, report_variations};
+use crate::explore::pool::{Patience, Pool};
+use crate::explore::progress::Progress;
+use crate::explore::report::junit::{self, Case, Outcome};
+use crate::explore::report::{evidence, replay_file};
+use crate::explore::run::{Mode, Run, Verdict};
+use crate::explore::text::announce;
+use crate::explore::verdict::{Cause, investigate};
+use crate::limits::{SHRINK_RUNS_MAX, TRIALS_MAX};
 use crate::log;
 use anyhow::Result;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesOrdered;
+use futures_util::{StreamExt as _, stream};
 use mechi_apiserver::faults::{Fault, Plan};
 use mechi_text::quote::shell_word;
-use std::time::Duration;
+use std::cell::Cell;
+use std::path::Path;
 
 const FLAKY: &str = "the command is flaky: it also failed in a run without faults, so no seed is to blame";
 
-/// Returns the exit code of the first run that fails.
-pub(super) async fn search(mut runs: Runs<'_>) -> Result<u8> {
-    let (test, mut cases) = (runs.test, Vec::new());
-    test.faults_to.as_deref().map(replay::check_target).transpose()?;
-    let code = match run_clean(&mut runs).await? {
-        0 => run_seeds(&mut runs, &mut cases).await?,
+/// Returns the exit code of the first run that goes wrong.
+pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
+    if let Some(path) = &pool.test.faults_to {
+        replay_file::check_target(path)?;
+    }
+
+    let mut cases = Vec::new();
+    let code = match run_clean(pool).await? {
+        0 => run_seeds(pool, &mut cases).await?,
         code => code,
     };
-    if let Some(path) = &test.junit {
-        if code != 0 && !cases.iter().any(|case| matches!(case.outcome, Outcome::Failed(..))) {
-            let outcome = Outcome::Failed("the command is broken, or the search was stopped".to_owned(), String::new());
-            cases.push(Case { name: "without faults".to_owned(), duration: Duration::ZERO, outcome });
+
+    if let Some(path) = &pool.test.junit {
+        if code != 0 && cases.iter().all(|case| case.verdict() == Verdict::Passed) {
+            let outcome = Outcome::new(Verdict::Failed, "the command is broken, or the search was stopped", "");
+            cases.push(Case::without_faults(outcome));
         }
-        report::write_junit(path, &cases)?;
+        junit::write(path, &cases)?;
     }
     Ok(code)
 }
 
 /// Does the runs without faults that the seeds need first, and returns their exit code.
-async fn run_clean(runs: &mut Runs<'_>) -> Result<u8> {
-    if runs.test.compares() || runs.jobs > 1 {
-        return Ok(runs.calibrate().await?.err().unwrap_or(0));
+async fn run_clean(pool: &Pool<'_>) -> Result<u8> {
+    if pool.test.compares() || pool.slot_count() > 1 {
+        return Ok(match calibrate(pool).await? {
+            Calibration::Passed(_) => 0,
+            Calibration::Failed { exit_code } => exit_code,
+        });
     }
-    if runs.test.seeds.is_none() {
+    if pool.test.seeds.is_none() {
         return Ok(0);
     }
-    let run = runs.shown(None).await?;
-    runs.count_clean(&run);
-    if run.code != 0 && !runs.is_stopped() {
-        say(BROKEN);
+
+    let run = pool.run_here(None, Mode::Explained).await?;
+    if pool.is_stopped() {
+        return Ok(run.code.max(1));
     }
-    Ok(run.code.max(u8::from(runs.is_stopped())))
+    pool.learn_clean(&run);
+    if run.code != 0 {
+        announce(BROKEN);
+    }
+    Ok(run.code)
 }
 
-async fn run_seeds(runs: &mut Runs<'_>, cases: &mut Vec<Case>) -> Result<u8> {
-    let test = runs.test;
-    let (first, count) = (u64::from(test.seed.unwrap_or(1)), test.seeds.unwrap_or(1) as usize);
-    let plan = |seed| Plan::Seeded { seed, kinds: test.faults.clone() };
-    let (mut unstarted, mut running) = ((first..).take(count), FuturesOrdered::new());
-    let (mut progress, mut injected) = (Progress::new(), 0);
-    for seed in (first..).take(count) {
-        if runs.jobs > 1 {
-            running.extend(unstarted.by_ref().take(runs.jobs - running.len()).map(|seed| runs.start(plan(seed))));
+/// Judges the seeds in their order, so that the lowest one that goes wrong is reported.
+async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
+    let first = u64::from(pool.test.seed.unwrap_or(1));
+    let count = pool.test.seeds.unwrap_or(1) as usize;
+    pool.progress.replace(Progress::new("seeds", count));
+
+    // A seed that goes wrong lowers this, and no higher one starts.
+    let last = &Cell::new(u64::MAX);
+    let seeds = (first..).take(count).take_while(|seed| *seed <= last.get());
+    let window = if pool.slot_count() > 1 { TRIALS_MAX } else { 1 };
+    let mut results =
+        stream::iter(seeds).map(|seed| async move { (seed, run_seed(pool, seed, last).await) }).buffered(window);
+
+    let mut injected = 0;
+    while let Some((seed, result)) = results.next().await {
+        let name = format!("seed {seed}");
+        if let Ok(Some(run)) = &result
+            && seed < last.get()
+        {
+            injected += run.faults.len();
+            cases.push(Case { name, duration: run.duration, outcome: Outcome::Passed });
+            continue;
         }
-        let run = match running.next().await {
-            Some(run) => run?,
-            None => runs.shown(Some(plan(seed))).await?,
-        };
-        let (code, name, duration) = (runs.exit_code(&run), format!("seed {seed}"), run.duration);
-        if code != 0 || runs.is_stopped() {
-            // A worker that is dropped could not end its processes.
-            running.count().await;
-            if !runs.is_stopped() {
-                runs::show(&run);
-                cases.push(Case { name, duration, outcome: investigate(runs, seed, run).await? });
-            }
-            return Ok(code.max(1));
+
+        // A worker that is dropped could not end its processes.
+        results.count().await;
+        let Some(run) = result? else { return Ok(1) };
+        let code = pool.exit_code(&run).max(1);
+        if !pool.is_stopped() {
+            evidence::print_output(&run);
+            cases.push(Case { name, duration: run.duration, outcome: blame(pool, seed, run).await? });
         }
-        injected += run.faults.len();
-        cases.push(Case { name, duration, outcome: Outcome::Passed });
-        progress.tell("seeds", cases.len(), count, Duration::MAX);
+        return Ok(code);
     }
-    say(&format!("seeds that passed: {count}; faults in all: {injected}"));
+
+    announce(&format!("seeds that passed: {count}; faults in all: {injected}"));
     if injected == 0 {
-        say("nothing was tested: only writes and watches with the file in KUBECONFIG get faults");
+        announce("nothing was tested: only writes and watches with the file in KUBECONFIG get faults");
     }
-    Ok(0)
+    let Some(headline) = report_variations(pool) else { return Ok(0) };
+    cases.push(Case::without_faults(Outcome::new(Verdict::Suspicious, &headline, "")));
+    Ok(Verdict::Suspicious.exit_code())
 }
 
-/// Finds out which faults made a seed fail, and reports them.
-async fn investigate(runs: &mut Runs<'_>, seed: u64, failed: Run) -> Result<Outcome> {
-    let unblamed = |why: &str, run: &Run| {
-        say(why);
-        Ok(Outcome::Failed(why.to_owned(), verdict::evidence(run, &[])))
+/// Runs a seed unless it is above `last`, and makes it the last one unless it passes.
+async fn run_seed(pool: &Pool<'_>, seed: u64, last: &Cell<u64>) -> Result<Option<Run>> {
+    let plan = Plan::Seeded { seed, kinds: pool.test.faults.clone() };
+    let slot = pool.slot().await;
+    let result = if seed > last.get() {
+        Ok(None)
+    } else if pool.slot_count() > 1 {
+        pool.run_in(slot, plan, Patience::Full).await
+    } else {
+        pool.run_here(Some(plan), Mode::Explained).await.map(Some)
     };
-    runs.allow(failed.duration);
-    if runs.clean.runs == 0 {
-        let clean = runs.start(Plan::Listed(Vec::new())).await?;
-        if clean.code != 0 {
-            return unblamed(BROKEN, &clean);
-        }
-        runs.count_clean(&clean);
+
+    let has_passed = matches!(&result, Ok(Some(run)) if pool.verdict(run) == Verdict::Passed);
+    if has_passed && !pool.is_stopped() {
+        pool.progress.borrow_mut().done += 1;
+    } else {
+        last.set(last.get().min(seed));
     }
-    if failed.faults.is_empty() {
-        return unblamed(FLAKY, &failed);
+    result
+}
+
+/// Finds out which faults made a seed go wrong, and reports them.
+async fn blame(pool: &Pool<'_>, seed: u64, mut run: Run) -> Result<Outcome> {
+    pool.learn_duration(run.duration);
+    if let Some(outcome) = failure_without_faults(pool, &run).await? {
+        return Ok(outcome);
     }
-    let path = runs.test.faults_to.clone().unwrap_or_else(|| format!("mechi-faults-{seed}.jsonl").into());
+
     // The file is up to date at all times, since a second Ctrl-C ends the process at once.
-    replay::write(&path, &failed.faults)?;
-    let (all, code) = (failed.faults.len(), runs.exit_code(&failed));
-    let (mut smallest, mut remark, mut rates) = (failed, String::new(), None);
-    if !runs.test.no_shrink {
-        say(&format!(
-            "looking for the faults that matter, in up to {SHRINK_RUNS_MAX} runs without output; Ctrl-C keeps what was \
-             found"
-        ));
-        let faults = smallest.faults.clone();
-        let rerun = async |plan: Vec<Fault>| {
-            let run = runs.batch([Plan::Listed(plan)]).await?.pop();
-            let Some(run) = run.filter(|_| !runs.is_stopped()) else { return Ok(Rerun::Stopped) };
-            if run.faults.is_empty() {
-                runs.count_clean(&run);
-            }
-            // Another exit code may be another failure, of which the user has seen no output.
-            if run.is_overdue || runs.exit_code(&run) != code {
-                return Ok(Rerun::Passed);
-            }
-            if (1..smallest.faults.len()).contains(&run.faults.len()) {
-                replay::write(&path, &run.faults)?;
-                say(&format!("it still fails with {} of {all} faults", run.faults.len()));
-                smallest = run.clone();
-            }
-            Ok(Rerun::Failed(run.faults))
-        };
-        let shrunk = Shrinker::new(faults, rerun).shrink().await?;
-        remark = match shrunk.end {
-            End::Minimal => format!(", and in {} of {} replays", shrunk.replays_failed, shrunk.replays),
-            End::FailsWithoutFaults => " (fewer may do: a run without faults has failed, too)".to_owned(),
-            End::NotRepeated => format!(
-                ", but in none of {} replays (it depends on timing, or the names of its objects are random)",
-                shrunk.replays
-            ),
-            End::OutOfRuns => format!(" (fewer may do: {SHRINK_RUNS_MAX} runs were not enough)"),
-            End::Stopped => " (fewer may do: the search was stopped)".to_owned(),
-        };
+    let path = pool.test.faults_to.clone().unwrap_or_else(|| format!("mechi-faults-{seed}.jsonl").into());
+    replay_file::write(&path, &run.faults)?;
+
+    let verdict = pool.verdict(&run).max(Verdict::Suspicious);
+    let fault_count = run.faults.len();
+    let mut remark = String::new();
+    let mut finding = None;
+    if !pool.test.no_shrink {
+        let shrunk = shrink(pool, &path, &mut run).await?;
+        remark = remark_on(&shrunk);
         if !matches!(shrunk.end, End::Stopped | End::NotRepeated) {
-            rates = Some(runs.confirm(smallest.faults.clone(), smallest.clone()).await?);
+            finding = Some(investigate(pool, &run).await?);
         }
     }
-    let heading = format!("the command fails with {} of {all} faults{remark}:", smallest.faults.len());
-    tell(&heading, &smallest.faults);
-    let mut text = rates.as_ref().map(|finding| format!("  {}\n", finding.rates())).unwrap_or_default();
-    text += &verdict::evidence(&smallest, &runs.differences(&smallest));
-    text += &format!("  Replay: {}", replay::command(&path));
+
+    let mut text = evidence::explain(&run.faults);
+    text += finding.as_ref().map_or("", |finding| &finding.rates);
+    text += &evidence::describe(&run, &pool.differences(&run));
+    text += &format!("  Replay: {}", replay_file::command(&path));
+    announce(&format!("the command fails with {} of {fault_count} faults{remark}:", run.faults.len()));
     log::print(&text);
+
     let file = shell_word(&path.to_string_lossy());
-    let headline = match rates.is_some_and(|finding| finding.verdict == Verdict::Flaky) {
-        true => format!("{FLAKY}; the faults of seed {seed} are kept in {file}"),
-        false => format!("seed {seed} failed; repeat it with --replay {file}"),
+    let headline = if finding.is_some_and(|finding| finding.cause == Cause::Flaky) {
+        format!("{FLAKY}; the faults of seed {seed} are kept in {file}")
+    } else if verdict == Verdict::Suspicious {
+        format!("seed {seed} is suspicious; repeat it with --replay {file}")
+    } else {
+        format!("seed {seed} failed; repeat it with --replay {file}")
     };
-    say(&headline);
-    Ok(Outcome::Failed(headline, sentences(&smallest.faults) + &text))
+    announce(&headline);
+    Ok(Outcome::new(verdict, &headline, &text))
+}
+
+/// Reports a command that needs no fault to fail.
+async fn failure_without_faults(pool: &Pool<'_>, failed: &Run) -> Result<Option<Outcome>> {
+    let report = |headline: &str, run: &Run| {
+        announce(headline);
+        Some(Outcome::new(Verdict::Failed, headline, &evidence::describe(run, &pool.differences(run))))
+    };
+
+    if pool.clean().runs == 0
+        && let Some(clean) = pool.run(Plan::CLEAN, Patience::Full).await?
+    {
+        if clean.code != 0 {
+            return Ok(report(BROKEN, &clean));
+        }
+        pool.learn_clean(&clean);
+    }
+    Ok(if failed.faults.is_empty() { report(FLAKY, failed) } else { None })
+}
+
+/// Replaces `smallest` and its replay file whenever a run with fewer faults goes wrong in the same way.
+async fn shrink(pool: &Pool<'_>, path: &Path, smallest: &mut Run) -> Result<Shrunk> {
+    announce(&format!(
+        "looking for the faults that matter, in up to {SHRINK_RUNS_MAX} runs without output; Ctrl-C keeps what was \
+         found"
+    ));
+    pool.progress.replace(Progress::new("reruns at most", SHRINK_RUNS_MAX as usize));
+
+    let faults = smallest.faults.clone();
+    let fault_count = faults.len();
+    let code = pool.exit_code(smallest);
+    let rerun = async |plan: Vec<Fault>| {
+        let Some(run) = pool.run(Plan::Listed(plan), Patience::Brief).await? else { return Ok(Rerun::Stopped) };
+        pool.progress.borrow_mut().done += 1;
+        if run.faults.is_empty() {
+            pool.learn_clean(&run);
+        }
+
+        // Another exit code may be another failure, of which the user has seen no output.
+        if run.is_overdue || pool.exit_code(&run) != code {
+            return Ok(Rerun::Passed);
+        }
+        if (1..smallest.faults.len()).contains(&run.faults.len()) {
+            replay_file::write(path, &run.faults)?;
+            announce(&format!("it still fails with {} of {fault_count} faults", run.faults.len()));
+            *smallest = run.clone();
+        }
+        Ok(Rerun::Failed(run.faults))
+    };
+    Shrinker::new(faults, rerun).shrink().await
+}
+
+/// Continues the sentence that says how many faults are left.
+fn remark_on(shrunk: &Shrunk) -> String {
+    let Shrunk { replays, replays_failed, .. } = shrunk;
+    match shrunk.end {
+        End::Minimal => format!(", and in {replays_failed} of {replays} replays"),
+        End::FailsWithoutFaults => " (fewer may do: a run without faults has failed, too)".to_owned(),
+        End::NotRepeated => {
+            format!(", but in none of {replays} replays (it depends on timing, or the names of its objects are random)")
+        }
+        End::OutOfRuns => format!(" (fewer may do: {SHRINK_RUNS_MAX} runs were not enough)"),
+        End::Stopped => " (fewer may do: the search was stopped)".to_owned(),
+    }
 }

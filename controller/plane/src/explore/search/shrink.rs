@@ -53,12 +53,14 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
     }
 
     pub(super) async fn shrink(mut self) -> Result<Shrunk> {
-        let (mut idle_rounds, mut rounds_max) = (0, SHRINK_ROUNDS_MAX);
+        let mut idle_rounds = 0;
+        let mut rounds_max = SHRINK_ROUNDS_MAX;
         while idle_rounds < rounds_max {
             let count = self.best.faults.len();
             if !self.fails(self.plan()).await? {
                 rounds_max = SHRINK_UNSTEADY_ROUNDS_MAX;
             }
+
             // A failure that cannot be repeated would use up all runs.
             if self.best.end == End::Minimal {
                 self.leave_out_parts().await?;
@@ -66,9 +68,12 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
             if self.best.end == End::Minimal && self.best.faults.len() == count {
                 self.leave_out_shifts().await?;
             }
+
+            // A run without faults exposes a flaky command. With one fault, leaving it out has done that run.
             if self.best.faults.len() > 1 || self.best.end == End::NotRepeated {
                 self.fails(Vec::new()).await?;
             }
+
             idle_rounds = if self.best.faults.len() < count { 0 } else { idle_rounds + 1 };
         }
         Ok(self.best)
@@ -79,10 +84,12 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
         let mut size = usize::MAX;
         while size > 1 {
             size = size.min(self.best.faults.len()).div_ceil(2);
+
             // From the end: faults behind the failure are the likeliest not to matter, and they move no others.
             let mut end = self.best.faults.len();
             while end > 0 {
-                let (mut plan, start) = (self.plan(), end.saturating_sub(size));
+                let start = end.saturating_sub(size);
+                let mut plan = self.plan();
                 plan.drain(start..end);
                 self.fails(plan).await?;
                 end = start.min(self.best.faults.len());
@@ -94,9 +101,9 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
     /// Leaves out a fault that only adds steps, and so decides which steps the faults behind it hit.
     async fn leave_out_shifts(&mut self) -> Result<()> {
         for index in 0..self.best.faults.len() {
-            let mut tried = vec![shifted(self.plan(), index, 0, false)];
-            for (by, on_all_objects) in SHIFTS.into_iter().flat_map(|by| [(by, false), (by, true)]) {
-                let plan = shifted(self.plan(), index, by, on_all_objects);
+            let mut tried = vec![shifted(self.plan(), index, 0, Reach::SameObject)];
+            for (by, reach) in SHIFTS.into_iter().flat_map(|by| [(by, Reach::SameObject), (by, Reach::AllObjects)]) {
+                let plan = shifted(self.plan(), index, by, reach);
                 if !tried.contains(&plan) && self.fails(plan.clone()).await? {
                     return Ok(());
                 }
@@ -115,10 +122,13 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
             self.best.end = End::OutOfRuns;
             return Ok(false);
         }
+
         self.runs += 1;
         let is_replay = plan == self.plan();
         let rerun = (self.rerun)(plan).await?;
-        let (best, has_failed) = (&mut self.best, matches!(rerun, Rerun::Failed(_)));
+        let has_failed = matches!(rerun, Rerun::Failed(_));
+
+        let best = &mut self.best;
         best.replays += u32::from(is_replay);
         best.replays_failed += u32::from(is_replay && has_failed);
         match rerun {
@@ -134,14 +144,21 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
     }
 
     fn plan(&self) -> Vec<Fault> {
-        self.best.faults.iter().map(|one| one.fault.clone()).collect()
+        self.best.faults.iter().map(|injected| injected.fault.clone()).collect()
     }
 }
 
-/// A plan without one fault, in which those behind it come earlier: those of its object, or all.
-fn shifted(mut plan: Vec<Fault>, index: usize, by: u64, on_all_objects: bool) -> Vec<Fault> {
+/// The objects whose steps a fault moves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    SameObject,
+    AllObjects,
+}
+
+/// Removes one fault from a plan, and moves those behind it to earlier steps.
+fn shifted(mut plan: Vec<Fault>, index: usize, by: u64, reach: Reach) -> Vec<Fault> {
     let removed = plan.remove(index);
-    for fault in plan[index..].iter_mut().filter(|fault| on_all_objects || fault.object == removed.object) {
+    for fault in plan[index..].iter_mut().filter(|fault| reach == Reach::AllObjects || fault.object == removed.object) {
         fault.nth = fault.nth.saturating_sub(by).max(1);
     }
     plan
@@ -166,7 +183,7 @@ mod tests {
             })
         };
         let shrunk = Shrinker::new(faults.collect(), rerun).shrink().await.unwrap();
-        (shrunk.faults.iter().map(|one| one.fault.nth).collect(), shrunk.end, runs)
+        (shrunk.faults.iter().map(|injected| injected.fault.nth).collect(), shrunk.end, runs)
     }
 
     fn has_all(steps: &[u64], needed: &[u64]) -> bool {
@@ -210,7 +227,7 @@ mod tests {
             Ok(if hits(&steps) { Rerun::Failed(injected(plan)) } else { Rerun::Passed })
         };
         let shrunk = Shrinker::new(injected(faults.into()), rerun).shrink().await.unwrap();
-        assert_eq!(shrunk.faults.iter().map(|one| one.fault.nth).collect::<Vec<_>>(), [4]);
+        assert_eq!(shrunk.faults.iter().map(|injected| injected.fault.nth).collect::<Vec<_>>(), [4]);
     }
 
     #[tokio::test]

@@ -1,0 +1,165 @@
+//! The final states of the runs without faults, and the comparison with them.
+
+use super::difference::{Difference, covers, object_of, place_of_field};
+use super::field::{Field, Variation};
+use super::naming::Naming;
+use super::state::{Fields, State};
+use crate::limits::{SAMPLES_MAX, SAMPLES_MIN};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Expected {
+    samples: Vec<State>,
+    /// The patterns of `--ignore`.
+    ignored: Vec<String>,
+}
+
+/// The places at which the runs without faults disagree, other than by random values.
+#[derive(Default)]
+pub(crate) struct Variations {
+    /// The places that point to a race.
+    pub(crate) unsteady: Vec<String>,
+    /// The fields that look like counters.
+    pub(crate) numeric: Vec<String>,
+}
+
+impl Variations {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unsteady.is_empty() && self.numeric.is_empty()
+    }
+}
+
+/// The objects of one name in one run, with all their fields.
+#[derive(Clone, Default)]
+struct Group {
+    count: usize,
+    fields: Fields,
+}
+
+impl Expected {
+    pub(crate) fn ignoring(ignored: Vec<String>) -> Self {
+        Self { samples: Vec::new(), ignored }
+    }
+
+    /// Keeps the first few states, whose repetitions tell what is random, and later ones that show something new.
+    pub(crate) fn learn(&mut self, state: &State) {
+        let is_informative = self.samples.len() < SAMPLES_MIN || !self.compare(state).is_empty();
+        if is_informative && self.samples.len() < SAMPLES_MAX {
+            self.samples.push(state.clone());
+        }
+    }
+
+    pub(crate) fn is_known(&self) -> bool {
+        !self.samples.is_empty()
+    }
+
+    /// The patterns of `--ignore` that name no object of a sample.
+    pub(crate) fn unused_patterns(&self) -> Vec<String> {
+        let objects = || self.samples.iter().flat_map(|sample| &sample.objects);
+        let is_used = |pattern: &str| objects().any(|object| covers(object_of(pattern), &object.name));
+        self.ignored.iter().filter(|pattern| !is_used(pattern)).cloned().collect()
+    }
+
+    /// Lists the differences, missing and left-over objects first.
+    pub(crate) fn compare(&self, state: &State) -> Vec<Difference> {
+        if !self.is_known() || self.samples.contains(state) {
+            return Vec::new();
+        }
+
+        let mut differences = Vec::new();
+        for (object, groups) in self.groups(Some(state)) {
+            let (found, known) = groups.split_last().expect("the compared state has a group");
+            if known.iter().all(|group| group.count != found.count) {
+                differences.push(Difference::Count { object, expected: known[0].count, found: found.count });
+            } else if has_steady_count(known) {
+                differences.extend(compare_fields(&object, known, found));
+            }
+        }
+
+        differences.retain(|difference| !self.is_ignored(&difference.place()));
+        differences.sort_by_key(|difference| matches!(difference, Difference::Field { .. }));
+        differences
+    }
+
+    pub(crate) fn variations(&self) -> Variations {
+        let mut variations = Variations::default();
+        for (object, groups) in self.groups(None) {
+            if !has_steady_count(&groups) {
+                variations.unsteady.push(object);
+                continue;
+            }
+
+            let runs: Vec<&Fields> = groups.iter().map(|group| &group.fields).collect();
+            for path in paths(&groups) {
+                match (Field { runs: &runs, path }).variation() {
+                    Variation::Unsteady => variations.unsteady.push(place_of_field(&object, path)),
+                    Variation::Numeric => variations.numeric.push(place_of_field(&object, path)),
+                    Variation::Constant | Variation::Random => {}
+                }
+            }
+        }
+
+        variations.unsteady.retain(|place| !self.is_ignored(place));
+        variations.numeric.retain(|place| !self.is_ignored(place));
+        variations
+    }
+
+    /// Returns a group for each name and each state: first the samples, and then `compared`.
+    fn groups(&self, compared: Option<&State>) -> BTreeMap<String, Vec<Group>> {
+        let naming = Naming::learn(&self.samples);
+        let states: Vec<&State> = self.samples.iter().chain(compared).collect();
+
+        let mut groups = BTreeMap::new();
+        for (position, state) in states.iter().enumerate() {
+            for object in &state.objects {
+                let name = naming.group_of(&object.name);
+                groups.entry(name).or_insert_with(|| vec![Group::default(); states.len()])[position]
+                    .add(&object.fields);
+            }
+        }
+        groups
+    }
+
+    fn is_ignored(&self, place: &str) -> bool {
+        self.ignored.iter().any(|pattern| covers(pattern, place))
+    }
+}
+
+impl Group {
+    fn add(&mut self, fields: &Fields) {
+        self.count += 1;
+        for (path, values) in fields {
+            let merged = self.fields.entry(path.clone()).or_default();
+            merged.extend_from_slice(values);
+            merged.sort();
+        }
+    }
+}
+
+fn has_steady_count(groups: &[Group]) -> bool {
+    groups.windows(2).all(|pair| pair[0].count == pair[1].count)
+}
+
+fn paths<'a>(groups: impl IntoIterator<Item = &'a Group>) -> BTreeSet<&'a String> {
+    groups.into_iter().flat_map(|group| group.fields.keys()).collect()
+}
+
+fn compare_fields(object: &str, known: &[Group], found: &Group) -> Vec<Difference> {
+    let runs: Vec<&Fields> = known.iter().map(|group| &group.fields).collect();
+
+    let mut differences = Vec::new();
+    for path in paths(known.iter().chain([found])) {
+        let field = Field { runs: &runs, path };
+        let values = found.fields.get(path).map_or(&[][..], Vec::as_slice);
+        if !field.allows(values) {
+            differences.push(Difference::Field {
+                object: object.to_owned(),
+                path: path.clone(),
+                expected: field.example().to_vec(),
+                found: values.to_vec(),
+            });
+        }
+    }
+    differences
+}

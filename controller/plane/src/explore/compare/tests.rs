@@ -1,0 +1,131 @@
+//! Which differences the comparison reports, and which it takes for noise.
+
+use super::*;
+use mechi_model::json::Json;
+use mechi_model::keys::ROOT;
+use serde_json::{Value, json};
+
+fn state(objects: &[(&str, &str, Value)]) -> State {
+    let item = |(resource, name, object): &(&str, &str, Value)| {
+        let mut object = object.clone();
+        object.set("metadata.name", *name);
+        object.set("metadata.namespace", "n");
+        (format!("{ROOT}{resource}/n/{name}"), object)
+    };
+    State::of(objects.iter().map(item).collect(), "a certificate")
+}
+
+fn expecting(samples: &[State], ignored: &[&str]) -> Expected {
+    let mut expected = Expected::ignoring(ignored.iter().map(|pattern| (*pattern).to_owned()).collect());
+    for sample in samples {
+        expected.learn(sample);
+    }
+    expected
+}
+
+fn told(samples: &[State], ignored: &[&str], found: &State) -> Vec<String> {
+    expecting(samples, ignored).compare(found).iter().map(ToString::to_string).collect()
+}
+
+fn map(name: &'static str, data: Value) -> (&'static str, &'static str, Value) {
+    ("configmaps", name, json!({"data": data}))
+}
+
+#[test]
+fn missing_left_over_and_different_objects_are_named_unless_they_are_ignored() {
+    let sample = [state(&[map("a", json!({"k": "1", "message": "x"})), map("b", json!({}))])];
+    let found = state(&[map("a", json!({"k": "2", "new": "3"})), map("c", json!({}))]);
+    let all = [
+        "missing: configmaps/n/b",
+        "left over: configmaps/n/c",
+        r#"different: configmaps/n/a data.k is "2" instead of "1""#,
+        r#"different: configmaps/n/a data.message is absent instead of "x""#,
+        r#"different: configmaps/n/a data.new is "3" instead of absent"#,
+    ];
+    assert_eq!(told(&sample, &[], &found), all);
+    assert_eq!(told(&sample, &["*/b", "config*/*/a data"], &found), all[1..2]);
+    assert_eq!(told(&sample, &["*/a data.k", "*/a data.ne", "secrets/*"], &found).len(), 4);
+}
+
+#[test]
+fn times_uids_addresses_generated_names_and_the_order_of_lists_are_no_difference() {
+    let run = |name: &'static str, uid: &str, time: &str, address: &str, list: [u8; 2]| {
+        let child = json!({"metadata": {"generateName": "c-", "uid": uid, "generation": list[0]}});
+        let status = json!({"url": format!("{name}.n.svc"), "uid": uid, "at": time, "ip": address, "list": list});
+        state(&[("secrets", name, child), ("sites", "s", json!({"status": status}))])
+    };
+    let sample = run("c-abcde", "1-2", "2026-01-01T00:00:00Z", "10.0.0.1", [1, 2]);
+    assert_eq!(sample, run("c-fghij", "3-4", "2026-01-02T00:00:00.5+01:00", "10.0.0.2", [2, 1]));
+}
+
+#[test]
+fn what_varies_without_faults_is_left_out_but_must_not_be_missing() {
+    let run =
+        |name, key: &str, token: &str| state(&[map("a", json!({"token": token, key: "1"})), map(name, json!({}))]);
+    let samples = [run("hash-1", "k1", "t1"), run("hash-2", "k2", "t2")];
+    assert_eq!(told(&samples, &[], &run("hash-3", "k3", "t3")), [""; 0]);
+    let lacking = told(&samples, &[], &state(&[map("a", json!({"k4": "1"}))]));
+    assert_eq!(lacking[0], "missing: configmaps/n/hash-{random}");
+    assert!(lacking.len() == 2 && lacking[1].contains("data.token is absent"), "{lacking:?}");
+}
+
+#[test]
+fn a_changed_secret_is_named_without_its_values() {
+    let run = |value: &str| state(&[("secrets", "s", json!({"data": {"k": value}}))]);
+    let told = told(&[run("b2xk")], &[], &run("bmV3"));
+    assert_eq!(told, ["different: secrets/n/s data.k is (hidden) instead of (hidden)"]);
+    assert!(!json!(run("b2xk")).to_string().contains("b2xk"));
+}
+
+fn site(generation: u8, status: Value) -> State {
+    state(&[("sites", "s", json!({"metadata": {"generation": generation}, "status": status}))])
+}
+
+#[test]
+fn an_observed_generation_must_be_as_current_as_without_faults() {
+    let sample = [site(2, json!({"observedGeneration": 2}))];
+    assert_eq!(told(&sample, &[], &site(5, json!({"observedGeneration": 5}))), [""; 0]);
+    assert_eq!(
+        told(&sample, &[], &site(3, json!({"observedGeneration": 2}))),
+        [r#"different: sites/n/s status.observedGeneration is "(stale)" instead of "(current)""#]
+    );
+}
+
+#[test]
+fn messages_annotations_of_secrets_schemas_endpoints_and_readiness_gates_are_compared() {
+    let objects = |text: &str| {
+        [
+            ("sites", "s", json!({"status": {"message": text}})),
+            ("secrets", "s", json!({"metadata": {"annotations": {"a": text}}})),
+            ("customresourcedefinitions.apiextensions.k8s.io", "s", json!({"spec": {"versions": [{"schema": text}]}})),
+            ("endpoints", "s", json!({"subsets": [{"ports": [{"name": text}]}]})),
+            ("pods", "s", json!({"status": {"conditions": [{"type": "example.com/gate", "status": text}]}})),
+            ("nodes", "s", json!({"status": {"capacity": {"example.com/gpu": text}}})),
+        ]
+    };
+    assert_eq!(told(&[state(&objects("a"))], &[], &state(&objects("b"))).len(), objects("").len());
+}
+
+#[test]
+fn a_random_item_hides_no_other_item_and_a_wavering_value_no_third_one() {
+    let run = |items: [&str; 2], phase: &str| site(1, json!({"items": items, "phase": phase}));
+    let samples = [run(["a", "x1"], "Up"), run(["a", "x2"], "Up"), run(["a", "x3"], "Ready")];
+    assert_eq!(told(&samples, &[], &run(["a", "x4"], "Ready")), [""; 0]);
+    assert_eq!(told(&samples, &[], &run(["b", "x4"], "Failed")).len(), 2);
+    assert_eq!(expecting(&samples, &[]).variations().unsteady, ["sites/n/s status.phase"]);
+}
+
+#[test]
+fn an_object_that_only_some_runs_without_faults_leave_is_reported() {
+    let samples = [state(&[]), state(&[]), state(&[map("twin", json!({}))])];
+    assert_eq!(expecting(&samples, &[]).variations().unsteady, ["configmaps/n/twin"]);
+    assert!(expecting(&samples, &["*/twin"]).variations().is_empty());
+}
+
+#[test]
+fn random_names_without_a_pattern_are_counted_by_their_resource() {
+    let run = |name| state(&[map(name, json!({}))]);
+    let samples = [run("x1"), run("x2-y2"), run("x3.y3")];
+    assert_eq!(told(&samples, &[], &run("x4-y4-z4")), [""; 0]);
+    assert_eq!(told(&samples, &[], &state(&[])), ["missing: configmaps/*/*"]);
+}

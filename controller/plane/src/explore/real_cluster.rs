@@ -1,0 +1,116 @@
+//! `--confirm-on`: replays a finding on a real cluster, to show that Mechi's imitation is not its cause.
+//!
+//! Nothing that was learned on Mechi is used. The command runs on the cluster without faults first, and those runs give
+//! the expected objects. Runs happen one after the other, and each removes what it has created.
+
+use super::calibrate::report_variations;
+use super::pool::Pool;
+use super::replay::report_missed;
+use super::report::evidence;
+use super::run::{Mode, Run, Verdict};
+use super::text::{announce, short_list};
+use crate::limits::{REAL_CLEAN_RUNS, REAL_REPLAYS_MAX};
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::BoxFuture;
+use mechi_apiserver::body::Body;
+use mechi_apiserver::faults::{Fault, Plan, RealCluster, Transport};
+use mechi_apiserver::http::{Request, Response};
+use mechi_node::{Client, Kubeconfig};
+use std::io::IsTerminal as _;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Returns the exit code: 1 if the finding repeats, 0 if it does not, and 3 if the runs prove neither.
+pub(crate) async fn confirm(pool: &Pool<'_>, kubeconfig: &Path, faults: Vec<Fault>) -> Result<u8> {
+    ensure!(!faults.is_empty(), "the file of --replay has no fault to confirm");
+    let client = Client::read(&Kubeconfig::at(kubeconfig))?;
+    let url = client.url();
+    if !pool.test.yes {
+        ask_for_consent(pool, &url).await?;
+    }
+
+    let cluster = Arc::new(RealCluster::connect(Connection { client }).await.with_context(|| format!("reach {url}"))?);
+    let verdict = compare_runs(pool, &cluster, &url, faults).await;
+
+    let changed = cluster.foreign_changes();
+    if !changed.is_empty() {
+        announce(&format!("the runs have changed objects that they had not created: {}", short_list(&changed)));
+    }
+    verdict.map(Verdict::exit_code)
+}
+
+async fn ask_for_consent(pool: &Pool<'_>, url: &str) -> Result<()> {
+    let warning = format!(
+        "--confirm-on lets the set-up, the operator and the command write to the cluster at {url}, in any namespace, \
+         and then deletes the objects that they have created"
+    );
+    ensure!(std::io::stdin().is_terminal(), "{warning}; add --yes to allow that");
+    announce(&format!("{warning}. Type yes to go on:"));
+
+    let answer = tokio::select! {
+        line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()) => line?.transpose()?,
+        () = pool.ended() => None,
+    };
+    ensure!(answer.is_some_and(|answer| answer.trim() == "yes"), "nothing was sent to the cluster");
+    Ok(())
+}
+
+async fn compare_runs(pool: &Pool<'_>, cluster: &Arc<RealCluster>, url: &str, faults: Vec<Fault>) -> Result<Verdict> {
+    // The pool learns only afterwards. With a single sample, each random value would be a difference to wait for.
+    let mut clean = Vec::new();
+    for number in 1..=REAL_CLEAN_RUNS {
+        announce(&format!("run {number} of {REAL_CLEAN_RUNS} without faults on {url}"));
+        let run = run_on(pool, cluster, Plan::CLEAN).await?;
+        if run.code != 0 {
+            announce(&format!("undecided: it fails on {url} without faults: {}", evidence::last_words(&run)));
+            return Ok(Verdict::Suspicious);
+        }
+        clean.push(run);
+    }
+    for run in &clean {
+        pool.learn_clean(run);
+    }
+    let is_unsteady = report_variations(pool).is_some();
+
+    let mut passed = 0;
+    for number in 1..=REAL_REPLAYS_MAX {
+        announce(&format!("run {number} of up to {REAL_REPLAYS_MAX} with the faults on {url}"));
+        let run = run_on(pool, cluster, Plan::Listed(faults.clone())).await?;
+        report_missed(&run, &faults);
+
+        if pool.verdict(&run) == Verdict::Passed {
+            passed += usize::from(faults.iter().all(|fault| run.has_injected(fault)));
+        } else if run.faults.is_empty() {
+            evidence::print("undecided: a run went wrong without any fault:", &run, &pool.differences(&run));
+            return Ok(Verdict::Suspicious);
+        } else {
+            let heading = format!("confirmed on {url}: {REAL_CLEAN_RUNS} runs pass without faults, but not this one:");
+            evidence::print(&heading, &run, &pool.differences(&run));
+            return Ok(Verdict::Failed);
+        }
+    }
+
+    if passed == 0 || is_unsteady {
+        let reason = if passed == 0 { "no run has reached all faults" } else { "the runs without faults disagree" };
+        announce(&format!("undecided: {reason} on {url}"));
+        return Ok(Verdict::Suspicious);
+    }
+    announce(&format!("not repeated on {url}: {passed} runs have passed with the faults"));
+    Ok(Verdict::Passed)
+}
+
+async fn run_on(pool: &Pool<'_>, cluster: &Arc<RealCluster>, plan: Plan) -> Result<Run> {
+    let run = pool.run_here(Some(plan), Mode::Real(cluster)).await?;
+    ensure!(!pool.is_stopped(), "stopped; the objects that the runs had created are deleted");
+    Ok(run)
+}
+
+struct Connection {
+    client: Client,
+}
+
+impl Transport for Connection {
+    fn send(&self, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>>> {
+        Box::pin(self.client.forward(request))
+    }
+}

@@ -1,0 +1,59 @@
+//! The flags that shape a local control plane: its simulated nodes, and its addresses.
+
+use crate::limits::NODES_MAX;
+use crate::selection::Selection;
+use crate::shape::NodeShape;
+use anyhow::Result;
+use mechi_node::Network;
+use mechi_reconcile::simulated_nodes::Fleet;
+use std::net::{IpAddr, SocketAddr};
+use tokio::net::TcpListener;
+
+#[derive(clap::Args, Debug)]
+pub struct Nodes {
+    /// Number of simulated nodes
+    #[arg(long = "nodes", value_name = "COUNT", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=NODES_MAX as i64))]
+    pub(super) count: u32,
+    #[command(flatten)]
+    shape: NodeShape,
+    #[command(flatten)]
+    pub(super) selection: Selection,
+}
+
+impl Nodes {
+    pub(super) fn names(&self) -> Vec<String> {
+        (0..self.count).map(|number| format!("node-{number}")).collect()
+    }
+
+    pub(super) fn fleet(&self) -> impl Fn() -> Fleet + Send + use<> {
+        let shape = self.shape.clone();
+        let names = self.names();
+        move || shape.fleet(names.clone())
+    }
+}
+
+/// Where clients find the API and Services.
+#[derive(clap::Args, Clone, Copy, Debug, Default)]
+pub(crate) struct Addresses {
+    /// Address at which other machines reach the API. With it, --listen takes any address, and the API's certificate
+    /// comes from the cluster's own CA
+    #[arg(long, value_name = "IP", requires = "listen", conflicts_with = "tls_cert", value_parser = routable)]
+    pub(super) advertise_address: Option<IpAddr>,
+    /// The /16 of a new cluster's Services. Real nodes must not use it for anything else [default: 10.0.0.0/16]
+    #[arg(long, value_name = "NETWORK", value_parser = Network::parse_for_services)]
+    pub(super) service_network: Option<Network>,
+}
+
+fn routable(text: &str) -> Result<IpAddr, &'static str> {
+    let is_routable = |address: &IpAddr| !address.is_unspecified() && !address.is_loopback() && !address.is_multicast();
+    text.parse().ok().filter(is_routable).ok_or("it must be an IP address that other machines can reach")
+}
+
+impl Addresses {
+    /// The address of a listener for its certificate and for kubeconfigs.
+    pub(super) fn advertised(self, socket: &TcpListener) -> Result<SocketAddr> {
+        let own = socket.local_addr()?;
+        Ok(SocketAddr::new(self.advertise_address.unwrap_or(own.ip()), own.port()))
+    }
+}

@@ -1,0 +1,38 @@
+//! Starts the scheduler and the controllers of a local control plane.
+
+use crate::controllers::Controllers;
+use crate::election::Election;
+use crate::events::Events;
+use crate::metrics::Metrics;
+use crate::replica;
+use crate::scheduler::Scheduler;
+use crate::selection::{SCHEDULER, Selection};
+use mechi_model::kv::Kv;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Starts a replica of the scheduler and one of the controllers.
+pub(super) fn spawn_roles(
+    tasks: &mut JoinSet<()>,
+    kv: &impl Kv,
+    selection: &Selection,
+    election: Election,
+    metrics: &Arc<Metrics>,
+    stop: &watch::Receiver<bool>,
+) {
+    let identity = crate::identity_of_process();
+    let events = Events::start(kv.clone(), &identity);
+
+    if selection.has(SCHEDULER) {
+        let role_metrics = metrics.clone();
+        let events = events.clone();
+        let scheduler = move || Scheduler::new(role_metrics.clone()).reporting(events.clone());
+        tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), election, metrics.clone(), stop.clone()));
+    }
+
+    let role_metrics = metrics.clone();
+    let selection = selection.clone();
+    let controllers = move || Controllers::new(role_metrics.clone()).only(&selection).reporting(events.clone());
+    tasks.spawn(replica::run(kv.clone(), controllers, identity, election, metrics.clone(), stop.clone()));
+}
