@@ -1,11 +1,15 @@
-//! Stands in for the programs that controller-runtime's envtest starts. The command `envtest` makes a folder of links,
-//! and under the name `kube-apiserver` this program serves the API without controllers, as those tests expect.
-//! Under `test --envtest` it also injects the faults of a plan, and leaves a record of them.
+//! Stands in for the programs that controller-runtime's envtest starts.
+//!
+//! The command `envtest` makes a folder of links. Under the name `kube-apiserver`, this program serves the API without
+//! controllers, as those tests expect.
+//!
+//! Under `test --envtest` the suite starts the servers, so the tester reaches them only through a folder. The tester
+//! writes a plan of faults there. Each server injects these faults, and writes a record of them when it stops.
 
 use crate::panics;
 use crate::store::Store;
 use anyhow::{Context as _, Result, ensure};
-use mechi_apiserver::faults::{Faults, Injected, Plan, Program, Step};
+use mechi_apiserver::faults::{ExemptWrites, Faults, Injected, Plan, Program, Step};
 use mechi_apiserver::{ApiServer, Credentials, Options, SERVICE_NETWORK};
 use mechi_node::files::{find_program, replace};
 use serde::{Deserialize, Serialize};
@@ -22,12 +26,13 @@ const EXCHANGE: &str = "MECHI_ENVTEST_FAULTS";
 
 const PLAN: &str = "plan";
 
-/// What a server has seen and done.
+/// The injected faults, the trace and any panic of one server, or of all servers of a suite.
 #[derive(Default, Deserialize, Serialize)]
-pub(super) struct Record {
-    pub(super) faults: Vec<Injected>,
-    pub(super) trace: Vec<Step>,
-    pub(super) panic: Option<String>,
+pub(crate) struct Record {
+    pub(crate) faults: Vec<Injected>,
+    pub(crate) trace: Vec<Step>,
+    pub(crate) exempt_writes: ExemptWrites,
+    pub(crate) panic: Option<String>,
 }
 
 /// Serves Kubernetes' API without controllers, for envtest. Any other flag of the real kube-apiserver is refused
@@ -67,27 +72,38 @@ pub struct KubeApiserver {
 }
 
 impl KubeApiserver {
+    /// Serves the API until `stop` changes.
     pub async fn run(self, mut stop: watch::Receiver<bool>) -> Result<()> {
-        let (chain, key) = (self.cert_dir.join("apiserver.crt"), self.cert_dir.join("apiserver.key"));
+        let chain = self.cert_dir.join("apiserver.crt");
+        let key = self.cert_dir.join("apiserver.key");
         let credentials = Credentials::read(&chain, &key, Some(&self.client_ca_file))?;
         let address = SocketAddr::new(self.bind_address, self.secure_port);
         let socket = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
+
         let mut options = Options::default();
         options.service_network = self.service_cluster_ip_range;
         options.admits_service_accounts = !self.disable_admission_plugins.iter().any(|name| name == "ServiceAccount");
         let exchange = std::env::var_os(EXCHANGE).map(PathBuf::from);
-        if let Some(path) = exchange.as_ref().map(|folder| folder.join(PLAN)) {
+        if let Some(folder) = &exchange {
+            let path = folder.join(PLAN);
             let plan = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
             options.faults = Faults::of(Program::Suite, serde_json::from_slice(&plan)?);
         }
+
         let api = ApiServer::start(Store::at(self.etcd_servers).open()?, options).await?;
         tracing::info!(%address, "serves the API without controllers");
         tokio::select! {
             () = api.clone().serve(socket, credentials) => {}
             _ = stop.changed() => {}
         }
+
         let Some(folder) = exchange else { return Ok(()) };
-        let record = Record { faults: api.faults.injected(), trace: api.faults.trace(), panic: panics::take() };
+        let record = Record {
+            faults: api.faults.injected(),
+            trace: api.faults.trace(),
+            exempt_writes: api.faults.exempt_writes(),
+            panic: panics::take(),
+        };
         replace(&folder.join(format!("{}.json", std::process::id())), &serde_json::to_string(&record)?)
     }
 }
@@ -101,7 +117,7 @@ pub fn link(folder: &Path) -> Result<()> {
 
 /// Returns the variables that make a suite start servers with this plan. A Makefile often sets `KUBEBUILDER_ASSETS`
 /// itself, but `TEST_ASSET_*` take precedence.
-pub(super) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static str, PathBuf); 4]> {
+pub(crate) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static str, PathBuf); 4]> {
     make_links(folder)?;
     replace(&folder.join(PLAN), &serde_json::to_string(&plan)?)?;
     Ok([
@@ -113,37 +129,45 @@ pub(super) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static s
 }
 
 /// Joins the records of all servers that have stopped; `None` if there is none.
-pub(super) fn collect(folder: &Path) -> Result<Option<Record>> {
-    let mut all = None;
+pub(crate) fn collect(folder: &Path) -> Result<Option<Record>> {
+    let mut joined: Option<Record> = None;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "json") {
-            let (one, all): (Record, &mut Record) =
-                (serde_json::from_slice(&std::fs::read(path)?)?, all.get_or_insert_default());
-            all.faults.extend(one.faults);
-            all.trace.extend(one.trace);
-            all.panic = all.panic.take().or(one.panic);
+        if path.extension().is_none_or(|extension| extension != "json") {
+            continue;
         }
+
+        let record: Record = serde_json::from_slice(&std::fs::read(path)?)?;
+        let joined = joined.get_or_insert_default();
+        joined.faults.extend(record.faults);
+        joined.trace.extend(record.trace);
+        for (exemption, count) in record.exempt_writes {
+            *joined.exempt_writes.entry(exemption).or_default() += count;
+        }
+        joined.panic = joined.panic.take().or(record.panic);
     }
-    Ok(all)
+    Ok(joined)
 }
 
 fn make_links(folder: &Path) -> Result<()> {
-    let own = std::env::current_exe().context("find this program")?;
+    let this_program = std::env::current_exe().context("find this program")?;
     let store = find_program("mechi").context("the program mechi is neither beside this one nor in PATH")?;
     std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
+
+    make_link(&folder.join("etcd"), &store)?;
+    make_link(&folder.join(NAME), &this_program)?;
     // Only some suites need kubectl.
-    for (name, target) in [("etcd", Some(store)), (NAME, Some(own.clone())), ("kubectl", find_program("kubectl"))] {
-        let (Some(target), link) = (target, folder.join(name)) else { continue };
-        if link.canonicalize().ok().as_ref() != Some(&target) {
-            ensure!(
-                link.symlink_metadata().is_err(),
-                "{} exists already, and is not {}",
-                link.display(),
-                target.display()
-            );
-            std::os::unix::fs::symlink(&target, &link).with_context(|| format!("create {}", link.display()))?;
-        }
+    if let Some(kubectl) = find_program("kubectl") {
+        make_link(&folder.join("kubectl"), &kubectl)?;
     }
     Ok(())
+}
+
+/// Creates a link unless it exists. It replaces no other file, since the folder may hold envtest's real programs.
+fn make_link(link: &Path, target: &Path) -> Result<()> {
+    if link.canonicalize().is_ok_and(|existing| existing == target) {
+        return Ok(());
+    }
+    ensure!(link.symlink_metadata().is_err(), "{} exists already, and is not {}", link.display(), target.display());
+    std::os::unix::fs::symlink(target, link).with_context(|| format!("create {}", link.display()))
 }

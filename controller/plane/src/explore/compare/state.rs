@@ -1,0 +1,273 @@
+//! The objects of a run in a form that is equal for equivalent runs: flattened into paths with sorted values.
+
+use mechi_apiserver::faults::pattern;
+use mechi_model::json::Json;
+use mechi_model::keys::ROOT;
+use mechi_model::rules::resources::{DEFINITIONS, ENDPOINTS, REVISIONS, SLICES};
+use mechi_model::types::time::Time;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, SocketAddr};
+
+/// Joins the parts of a path. A key may have dots and slashes.
+pub(super) const SEPARATOR: char = '\t';
+
+/// Begins the hash that stands for a secret or very large value. No report shows the hash.
+pub(super) const HIDDEN: &str = "(hidden)";
+
+/// Fields whose value counts writes, or is the cluster's free choice. Only their presence is compared, at any depth.
+const ARBITRARY_FIELDS: [&str; 7] = [
+    "deployment.kubernetes.io/revision",
+    "deprecated.daemonset.template.generation",
+    "healthCheckNodePort",
+    "nodeName",
+    "nodePort",
+    "resourceVersion",
+    "volume.kubernetes.io/selected-node",
+];
+
+/// The sorted values at each path. A list gives a path several.
+pub(super) type Fields = BTreeMap<String, Vec<String>>;
+
+/// All objects of a run, sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct State {
+    pub(super) objects: Vec<Object>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub(super) struct Object {
+    /// Resource, namespace and name. Several objects can share a generated name.
+    pub(super) name: String,
+    pub(super) fields: Fields,
+}
+
+impl State {
+    /// Takes the objects by their keys in the store, and the certificate of the run's CA.
+    pub(crate) fn of(stored: BTreeMap<String, Value>, authority: &str) -> Self {
+        let mut aliases = Aliases::default();
+        aliases.insert(authority, "(the cluster's CA)".to_owned());
+        for object in stored.values() {
+            aliases.learn(object);
+        }
+
+        let mut objects = Vec::new();
+        for (key, mut object) in stored {
+            let Some((resource, _)) = key.strip_prefix(ROOT).and_then(|key| key.split_once('/')) else { continue };
+            if is_bookkeeping(resource, &object) {
+                continue;
+            }
+
+            let name = format!("{resource}/{}/{}", aliases.apply(object.namespace()), aliases.apply(object.name()));
+            let mut flattener =
+                Flattener { aliases: &aliases, generation: object.int("metadata.generation"), fields: Fields::new() };
+            condense(resource, &mut object);
+            flattener.add("", &object);
+            objects.push(Object { name, fields: flattener.finish() });
+        }
+
+        objects.sort();
+        Self { objects }
+    }
+}
+
+/// Whether an object only records the way to this state, or is the cluster's copy of other objects.
+fn is_bookkeeping(resource: &str, object: &Value) -> bool {
+    let is_of_api_server = object.namespace() == "default" && object.name() == "kubernetes";
+    let slice_manager = object.at("metadata.labels")["endpointslice.kubernetes.io/managed-by"].as_str();
+    match resource {
+        "_coord" | "leases.coordination.k8s.io" | REVISIONS => true,
+        "replicasets" => object.int("spec.replicas") == 0 && object.has("metadata.ownerReferences"),
+        ENDPOINTS => is_of_api_server,
+        SLICES => is_of_api_server || slice_manager.is_some_and(|manager| manager.ends_with("-controller.k8s.io")),
+        _ => false,
+    }
+}
+
+/// Removes the history of an object, and hashes its secret or very large values.
+fn condense(resource: &str, object: &mut Value) {
+    object.set("metadata.managedFields", Value::Null);
+    object.set("metadata.generation", Value::Null);
+
+    match resource {
+        // The rest of these statuses is the node's record of starts, restarts and heartbeats.
+        "pods" => {
+            object["status"] = json!({
+                "phase": object.at("status.phase"),
+                "ready": object.condition("Ready")["status"],
+                "conditions": custom_conditions(object),
+            });
+        }
+        "nodes" => {
+            object["status"] =
+                json!({"capacity": object.at("status.capacity"), "conditions": custom_conditions(object)})
+        }
+        "secrets" => {
+            // kubectl and Helm keep copies of the data in annotations.
+            for path in ["data", "metadata.annotations"] {
+                for (_, value) in object.at_mut(path).and_then(Value::as_object_mut).into_iter().flatten() {
+                    *value = hidden(value);
+                }
+            }
+        }
+        ENDPOINTS => {
+            if let Some(annotations) = object.at_mut("metadata.annotations").and_then(Value::as_object_mut) {
+                annotations.remove("endpoints.kubernetes.io/last-change-trigger-time");
+            }
+        }
+        DEFINITIONS => object.set("spec.versions", hidden(object.at("spec.versions"))),
+        // These rules are copies from other roles, made at the next read.
+        "clusterroles.rbac.authorization.k8s.io" if object.has("aggregationRule") => object.set("rules", Value::Null),
+        _ if object.at("metadata.labels").get("kubernetes.io/bootstrapping").is_some() => {
+            *object = json!({"rules": hidden(&object["rules"]), "subjects": hidden(&object["subjects"])});
+        }
+        _ => {}
+    }
+}
+
+/// The conditions of a pod or a node that Kubernetes itself does not write, such as readiness gates.
+fn custom_conditions(object: &Value) -> Vec<&Value> {
+    const BUILT_IN: [&str; 10] = [
+        "ContainersReady",
+        "DiskPressure",
+        "DisruptionTarget",
+        "Initialized",
+        "MemoryPressure",
+        "NetworkUnavailable",
+        "PIDPressure",
+        "PodReadyToStartContainers",
+        "PodScheduled",
+        "Ready",
+    ];
+    object.items("status.conditions").iter().filter(|condition| !BUILT_IN.contains(&condition.text("type"))).collect()
+}
+
+fn hidden(value: &Value) -> Value {
+    if value.as_str().is_some_and(|text| text.parse::<Time>().is_ok()) {
+        return HIDDEN.into();
+    }
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(value.to_string());
+    format!("{HIDDEN}{hash:x}").into()
+}
+
+/// The text that stands for each uid and each generated name.
+#[derive(Default)]
+struct Aliases {
+    by_text: HashMap<String, String>,
+}
+
+impl Aliases {
+    fn insert(&mut self, text: &str, alias: String) {
+        if !text.is_empty() {
+            self.by_text.insert(text.to_owned(), alias);
+        }
+    }
+
+    fn learn(&mut self, object: &Value) {
+        // The pods of a StatefulSet have a prefix, too, but end with their number.
+        let prefix = object.text("metadata.generateName");
+        if !prefix.is_empty() && object.name().strip_prefix(prefix).is_none_or(|suffix| suffix.len() >= 5) {
+            self.insert(object.name(), format!("{}*", without_uuids(prefix)));
+        }
+
+        // The alias may become part of a name, where `--ignore` allows no space.
+        let name = without_uuids(self.get(object.name()));
+        self.insert(object.text("metadata.uid"), format!("(uid:{name})"));
+    }
+
+    fn get<'a>(&'a self, text: &'a str) -> &'a str {
+        self.by_text.get(text).map_or(text, String::as_str)
+    }
+
+    /// Replaces the times, addresses, uids and generated names in a text.
+    fn apply(&self, text: &str) -> String {
+        if let Some(alias) = self.by_text.get(text) {
+            return alias.clone();
+        }
+
+        replace_parts(text, "-.:+", |part| {
+            if part.parse::<Time>().is_ok() {
+                "(a time)".to_owned()
+            } else if part.parse::<IpAddr>().is_ok() {
+                "(an address)".to_owned()
+            } else if let Ok(address) = part.parse::<SocketAddr>() {
+                format!("(an address):{}", address.port())
+            } else {
+                replace_parts(part, "-", |name| pattern::tokens(self.get(name)).map(|word| self.get(word)).collect())
+            }
+        })
+    }
+}
+
+/// Replaces each run of letters, digits and `joiners`, and keeps the characters between them.
+fn replace_parts(text: &str, joiners: &str, replace: impl Fn(&str) -> String) -> String {
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !joiners.contains(letter);
+
+    let mut replaced = String::new();
+    for piece in text.split_inclusive(is_separator) {
+        let part = piece.trim_end_matches(is_separator);
+        replaced += &replace(part);
+        replaced += &piece[part.len()..];
+    }
+    replaced
+}
+
+fn without_uuids(name: &str) -> String {
+    pattern::tokens(name).map(|token| if pattern::is_uuid(token) { "*" } else { token }).collect()
+}
+
+/// Collects the fields of one object.
+struct Flattener<'a> {
+    aliases: &'a Aliases,
+    generation: i64,
+    fields: Fields,
+}
+
+impl Flattener<'_> {
+    fn add(&mut self, path: &str, value: &Value) {
+        let below = |part: &str| if path.is_empty() { part.to_owned() } else { format!("{path}{SEPARATOR}{part}") };
+        match value {
+            Value::Null => {}
+            Value::Object(entries) => {
+                for (key, value) in entries {
+                    self.add(&below(&self.aliases.apply(key)), value);
+                }
+            }
+            Value::Array(items) => {
+                for item in items {
+                    match item["type"].as_str() {
+                        Some(condition) if path.ends_with("conditions") => self.add(&below(condition), item),
+                        _ => self.add(path, item),
+                    }
+                }
+            }
+            scalar => {
+                let meaning = self.meaning(path, scalar);
+                self.fields.entry(path.to_owned()).or_default().push(meaning);
+            }
+        }
+    }
+
+    fn meaning(&self, path: &str, scalar: &Value) -> String {
+        let section = path.split(SEPARATOR).next().unwrap_or_default();
+        let key = path.rsplit(SEPARATOR).next().unwrap_or_default();
+        let is_arbitrary = ARBITRARY_FIELDS.contains(&key) && !matches!(section, "data" | "binaryData");
+
+        match (section, key) {
+            ("status", "observedGeneration") if *scalar == self.generation => "(current)".to_owned(),
+            ("status", "observedGeneration") => "(stale)".to_owned(),
+            ("status", "generation") => "(any value)".to_owned(),
+            _ if is_arbitrary => "(any value)".to_owned(),
+            _ => scalar.as_str().map_or_else(|| scalar.to_string(), |text| self.aliases.apply(text)),
+        }
+    }
+
+    fn finish(mut self) -> Fields {
+        for values in self.fields.values_mut() {
+            values.sort();
+        }
+        self.fields
+    }
+}

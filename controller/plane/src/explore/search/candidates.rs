@@ -1,0 +1,191 @@
+//! Which faults a search tries, and in which order. A search may run out of time, so the likeliest come first.
+
+use crate::explore::random_names::RandomNames;
+use crate::limits::PARTNERS_MAX;
+use mechi_apiserver::faults::{Fault, Kind, Step, StepClass};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A step's rank grows by one for each earlier step of its sort, up to this.
+const REPETITION_PENALTY_MAX: usize = 4;
+
+/// Added to the rank of a write that changes nothing.
+const IDLE_PENALTY: usize = 3;
+
+/// Added to the rank of a step that only some runs have.
+const RARITY_PENALTY: usize = 2;
+
+/// Chooses faults from traces.
+pub(super) struct Chooser<'a> {
+    /// The kinds of `--faults`; empty for the default ones.
+    kinds: &'a [Kind],
+    random_names: RandomNames,
+}
+
+struct Candidate {
+    fault: Fault,
+    /// Lower ranks are tried first.
+    rank: usize,
+    /// The position of its step in the trace.
+    position: usize,
+}
+
+/// A fault that was harmless alone, and those that could follow it.
+pub(super) struct Partners {
+    pub(super) first: Fault,
+    pub(super) seconds: Vec<Fault>,
+}
+
+impl<'a> Chooser<'a> {
+    /// Learns the random names from the traces of runs without faults.
+    pub(super) fn new(kinds: &'a [Kind], traces: &[&[Step]]) -> Self {
+        let names: Vec<BTreeSet<&str>> =
+            traces.iter().map(|trace| trace.iter().map(|step| step.object.as_str()).collect()).collect();
+        Self { kinds, random_names: RandomNames::learn(&names) }
+    }
+
+    /// Every fault that fits a step of these runs.
+    pub(super) fn singles(&self, traces: &[&[Step]]) -> Vec<Fault> {
+        let mut by_fault = BTreeMap::<Fault, Vec<Candidate>>::new();
+        for trace in traces {
+            for candidate in self.candidates(&self.repeatable(trace)) {
+                by_fault.entry(candidate.fault.clone()).or_default().push(candidate);
+            }
+        }
+
+        let mut candidates = Vec::new();
+        for (fault, of_runs) in by_fault {
+            let penalty = if of_runs.len() < traces.len() { RARITY_PENALTY } else { 0 };
+            candidates.push(Candidate { fault, rank: of_runs[0].rank + penalty, position: of_runs[0].position });
+        }
+        candidates.sort_by_key(|candidate| (candidate.rank, candidate.position));
+        candidates.into_iter().map(|candidate| candidate.fault).collect()
+    }
+
+    /// The faults that fit the steps behind the fault of a run: first those that hit its recovery.
+    pub(super) fn partners(&self, trace: &[Step]) -> Vec<Fault> {
+        let Some(position) = trace.iter().position(|step| step.fault.is_some()) else { return Vec::new() };
+
+        let mut candidates = self.candidates(&self.repeatable(trace)[position + 1..]);
+        candidates.sort_by_key(|candidate| 2 * candidate.rank + candidate.position);
+        candidates.into_iter().take(PARTNERS_MAX).map(|candidate| candidate.fault).collect()
+    }
+
+    /// Names and numbers the steps so that a plan finds them in another run: a random name gives way to its pattern.
+    pub(super) fn repeatable(&self, trace: &[Step]) -> Vec<Step> {
+        let mut counts = BTreeMap::<(&str, Option<StepClass>), u64>::new();
+        let mut steps = Vec::new();
+        for step in trace {
+            // As in the server, a pattern counts every step that it matches.
+            for pattern in self.random_names.matching(&step.object) {
+                *counts.entry((pattern, step.class())).or_default() += 1;
+            }
+
+            let object = self.random_names.generalize(&step.object);
+            let nth = if object == step.object || step.nth == 0 { step.nth } else { counts[&(object, step.class())] };
+            steps.push(Step { object: object.to_owned(), nth, ..step.clone() });
+        }
+        steps
+    }
+
+    fn candidates(&self, steps: &[Step]) -> Vec<Candidate> {
+        let mut counts = BTreeMap::new();
+        let mut seen = BTreeSet::new();
+        let mut candidates = Vec::new();
+        for (position, step) in steps.iter().enumerate().filter(|(_, step)| step.nth > 0) {
+            let count: &mut usize = counts.entry((&step.object, &step.what, step.is_change)).or_default();
+            let repetitions = *count;
+            *count += 1;
+
+            let is_idle = step.class() == Some(StepClass::Write) && !step.is_change;
+            let penalty = repetitions.min(REPETITION_PENALTY_MAX) + if is_idle { IDLE_PENALTY } else { 0 };
+            for kind in step.fits.iter().copied().filter(|kind| self.is_wanted(*kind, step, repetitions)) {
+                let fault = Fault { fault: kind, object: step.object.clone(), nth: step.nth };
+                // The servers of an envtest suite count separately, so a number can repeat.
+                if seen.insert(fault.clone()) {
+                    candidates.push(Candidate { fault, rank: base_rank(kind, step) + penalty, position });
+                }
+            }
+        }
+        candidates
+    }
+
+    fn is_wanted(&self, kind: Kind, step: &Step, repetitions: usize) -> bool {
+        match kind {
+            // Only a write that changes its object gets a conflict.
+            Kind::Conflict if !step.is_change => false,
+            _ if !self.kinds.is_empty() => self.kinds.contains(&kind),
+            Kind::LostNode => false,
+            // A restart loses the response, too.
+            Kind::Timeout => !step.fits.contains(&Kind::Restart),
+            // Programs rarely tell these from 503, so one step of each sort is enough.
+            Kind::Refuse429 | Kind::Refuse500 | Kind::RefuseRead429 | Kind::RefuseRead500 => repetitions == 0,
+            _ => true,
+        }
+    }
+}
+
+/// Lower for faults that break programs more often: those that interrupt a reconcile, and then stale caches.
+fn base_rank(kind: Kind, step: &Step) -> usize {
+    match kind {
+        Kind::Restart | Kind::Timeout | Kind::CrashAfter | Kind::Conflict | Kind::Refuse503 => 0,
+        Kind::Lose if step.what == "DELETED" => 0,
+        Kind::Lose | Kind::Delay | Kind::Stall => 1,
+        // Lists and watches mostly come from a library's informer, and gets from the program's own code.
+        Kind::RefuseRead503 if step.what == "get" => 1,
+        Kind::CrashBefore | Kind::Compact => 2,
+        Kind::Close | Kind::DeadNode | Kind::LostNode | Kind::RefuseRead503 => 3,
+        Kind::Refuse429 | Kind::Refuse500 => 4,
+        Kind::RefuseRead429 | Kind::RefuseRead500 => 6,
+    }
+}
+
+/// The pairs of a search, in turns: each first fault with its best partner, then each with its second best.
+pub(super) fn pairs(all: &[Partners]) -> impl Iterator<Item = Vec<Fault>> {
+    (0..PARTNERS_MAX).flat_map(move |turn| {
+        all.iter().filter_map(move |partners| Some(vec![partners.first.clone(), partners.seconds.get(turn)?.clone()]))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::explore::report::case_name;
+    use mechi_apiserver::faults::Source;
+
+    fn write(object: &str, nth: u64, is_change: bool) -> Step {
+        let fits = vec![Kind::Restart, Kind::Conflict, Kind::Timeout];
+        Step { nth, is_change, fits, ..Step::new(Source::Program, "update", object) }
+    }
+
+    fn singles(kinds: &[Kind], traces: &[&[Step]]) -> String {
+        case_name(&Chooser::new(kinds, traces).singles(traces)).replace(" at step ", "").replace(" and", "")
+    }
+
+    #[test]
+    fn first_writes_come_before_repeated_rare_and_idle_ones_and_only_fitting_kinds_are_tried() {
+        let usual = [write("a", 1, true), write("a", 2, true), write("a", 3, false), write("b", 1, true)];
+        let other = [&usual[..], &[write("rare", 1, true), Step::new(Source::Test, "create", "c")]].concat();
+
+        let expected = "conflict1 of a, restart1 of a, conflict1 of b, restart1 of b, conflict2 of a, restart2 of a, \
+                        conflict1 of rare, restart1 of rare, restart3 of a";
+        assert_eq!(singles(&[], &[&usual, &other]), expected);
+        assert_eq!(singles(&[Kind::Timeout], &[&usual, &other]).matches("timeout").count(), 5);
+    }
+
+    #[test]
+    fn a_random_name_is_counted_with_all_names_that_its_pattern_matches() {
+        let run = |name| [write("r//web-config", 1, true), write(name, 1, true)];
+        let found = singles(&[Kind::Restart], &[&run("r//web-x7"), &run("r//web-k2p")]);
+        assert_eq!(found, "restart1 of r//web-config, restart2 of r//web-{random}");
+    }
+
+    #[test]
+    fn a_fault_is_paired_with_the_steps_of_its_own_recovery() {
+        let hit = Step { fault: Some(Kind::Restart), ..write("a", 1, true) };
+        let seconds = Chooser::new(&[Kind::Restart], &[]).partners(&[write("b", 1, true), hit, write("a", 2, true)]);
+        let first = Fault { fault: Kind::Restart, object: "a".to_owned(), nth: 1 };
+
+        let names: Vec<_> = pairs(&[Partners { first, seconds }]).map(|pair| case_name(&pair)).collect();
+        assert_eq!(names, ["restart at step 1 of a, and restart at step 2 of a"]);
+    }
+}

@@ -1,0 +1,270 @@
+//! The search of `--explore`: each fault that fits a step of the program, and then pairs of them, within a time.
+//!
+//! Each plan is a trial: a run, and its investigation if it went wrong. Trials go on side by side, and their reruns
+//! queue for the pool's slots like any run. One bug often shows under many faults, so trials with the same symptom take
+//! turns, and the later ones refer to the first one's finding.
+
+use super::candidates::{self, Chooser, Partners};
+use super::coverage::Coverage;
+use super::summary::{Ending, Score, why_missed};
+use crate::explore::calibrate::{Calibration, calibrate};
+use crate::explore::pool::{Patience, Pool};
+use crate::explore::progress::Progress;
+use crate::explore::report::junit::{self, Case, Outcome};
+use crate::explore::report::{self, evidence, replay_file};
+use crate::explore::run::{Run, Verdict};
+use crate::explore::text::{announce, printable};
+use crate::explore::verdict::{Cause, Finding, investigate};
+use crate::limits::{EXPLORE_TIME, TRIALS_MAX};
+use crate::log;
+use anyhow::{Context as _, Result};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use mechi_apiserver::faults::{Fault, Plan, Step, StepClass};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, SemaphorePermit};
+
+const ENVTEST_HINT: &str =
+    "  If one of the suite's own requests has failed with this fault, the controller is not to blame.\n";
+
+/// Returns the exit code.
+pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
+    let begun = Instant::now();
+    let folder = pool.test.report.clone().unwrap_or_else(|| "mechi-report".into());
+    let junit = pool.test.junit.clone().unwrap_or_else(|| folder.join("junit.xml"));
+    prepare_report(&folder, &junit)?;
+
+    let clean = match calibrate(pool).await? {
+        Calibration::Passed(runs) => runs,
+        Calibration::Failed { exit_code } => return Ok(exit_code),
+    };
+    let traces: Vec<&[Step]> = clean.iter().map(|run| run.trace.as_slice()).collect();
+    let chooser = Chooser::new(&pool.test.faults, &traces);
+    let singles = chooser.singles(&traces);
+    announce_size(&clean[0], singles.len(), pool.slot_count());
+
+    let coverage = Coverage::new(&chooser, &clean, &singles);
+    let score = Score { coverage, untried_singles: singles.iter().cloned().collect(), ..Score::default() };
+    let search = Search {
+        pool,
+        chooser,
+        folder: &folder,
+        begun,
+        started: Cell::new(0),
+        has_blamed: Cell::new(false),
+        score: RefCell::new(score),
+        partners: RefCell::default(),
+        precedents: RefCell::default(),
+    };
+    search.try_all("faults", singles.len(), singles.into_iter().map(|fault| vec![fault])).await?;
+    search.try_pairs().await?;
+
+    let reason = search.reason_to_end().unwrap_or("pairs wait until single faults find no bug");
+    let ending = Ending { reason, duration: begun.elapsed(), folder: &folder, junit: &junit };
+    search.score.take().conclude(pool, &ending).map(Verdict::exit_code)
+}
+
+fn prepare_report(folder: &Path, junit: &Path) -> Result<()> {
+    std::fs::create_dir_all(folder).with_context(|| format!("create --report {}", folder.display()))?;
+    replay_file::check_writable("--report", &folder.join("junit.xml"))?;
+
+    // An old report must not pass for this search's, however that ends.
+    let unfinished = Outcome::new(Verdict::Failed, "the command is broken, or the search did not end", "");
+    junit::write(junit, &[Case::without_faults(unfinished)])
+}
+
+fn announce_size(clean: &Run, faults: usize, slots: usize) {
+    let count = |class| clean.trace.iter().filter(|step| step.class() == Some(class)).count();
+    announce(&format!(
+        "a run takes {:.1} s; reads: {}; writes: {}; watch events: {}; faults to try: {faults}, {slots} at a time",
+        clean.duration.as_secs_f64(),
+        count(StepClass::Read),
+        count(StepClass::Write),
+        count(StepClass::Event),
+    ));
+}
+
+struct Search<'a> {
+    pool: &'a Pool<'a>,
+    chooser: Chooser<'a>,
+    folder: &'a Path,
+    begun: Instant,
+
+    /// The number of trials so far.
+    started: Cell<usize>,
+    /// Whether reruns have shown that a fault breaks the test.
+    has_blamed: Cell<bool>,
+    score: RefCell<Score>,
+    partners: RefCell<Vec<Partners>>,
+    /// By symptom. The trial that investigates a symptom holds its lock.
+    precedents: RefCell<BTreeMap<String, Rc<Mutex<Option<Precedent>>>>>,
+}
+
+/// A finding that needs no second investigation.
+struct Precedent {
+    /// Such as "finding 2".
+    label: String,
+    verdict: Verdict,
+}
+
+impl Search<'_> {
+    async fn try_pairs(&self) -> Result<()> {
+        let partners = self.partners.take();
+        let count = partners.iter().map(|partners| partners.seconds.len()).sum();
+        self.score.borrow_mut().known_pairs = count;
+
+        // A bug that one fault shows would show in many pairs.
+        if self.has_blamed.get() {
+            return Ok(());
+        }
+        self.try_all("pairs", count, candidates::pairs(&partners)).await
+    }
+
+    /// Starts a trial whenever a slot is free, and returns when all have ended.
+    async fn try_all(&self, unit: &'static str, count: usize, plans: impl Iterator<Item = Vec<Fault>>) -> Result<()> {
+        self.pool.progress.replace(Progress::new(unit, count.min(self.runs_left())).within(self.time_left()));
+
+        let mut plans = plans.peekable();
+        let mut trials = FuturesUnordered::new();
+        let mut result = Ok(());
+        loop {
+            let may_start = plans.peek().is_some() && trials.len() < TRIALS_MAX && self.reason_to_end().is_none();
+            tokio::select! {
+                biased;
+                Some(ended) = trials.next() => {
+                    // The other workers must still end their processes.
+                    if let Err(error) = ended {
+                        self.pool.cancel();
+                        result = result.and(Err(error));
+                    }
+                }
+                slot = self.pool.slot(), if may_start => {
+                    if let Some(plan) = plans.next_if(|_| self.reason_to_end().is_none()) {
+                        self.started.set(self.started.get() + 1);
+                        trials.push(self.trial(slot, plan));
+                    }
+                }
+                else => return result,
+            }
+        }
+    }
+
+    async fn trial(&self, slot: SemaphorePermit<'_>, plan: Vec<Fault>) -> Result<()> {
+        let Some(run) = self.pool.run_in(slot, Plan::Listed(plan.clone()), Patience::Full).await? else {
+            return Ok(());
+        };
+        self.pool.progress.borrow_mut().done += 1;
+        self.score.borrow_mut().count_run(&plan, &run);
+
+        let missed = Outcome::Skipped { reason: why_missed(self.pool.test).to_owned() };
+        let outcome = if run.faults.is_empty() {
+            self.pool.learn_clean(&run);
+            missed
+        } else if self.pool.verdict(&run) != Verdict::Passed {
+            self.judge(&run).await?
+        } else if plan.iter().all(|fault| run.has_injected(fault)) {
+            if let [first] = &plan[..] {
+                self.partners
+                    .borrow_mut()
+                    .push(Partners { first: first.clone(), seconds: self.chooser.partners(&run.trace) });
+            }
+            Outcome::Passed
+        } else {
+            missed
+        };
+
+        self.score.borrow_mut().cases.push(Case { name: report::case_name(&plan), duration: run.duration, outcome });
+        Ok(())
+    }
+
+    /// Saves a run that went wrong at once, and then finds out what it means.
+    async fn judge(&self, run: &Run) -> Result<Outcome> {
+        let name = printable(&report::case_name(&run.plan()));
+        let differences = self.pool.differences(run);
+        let path = report::save(self.folder, run, &differences)?;
+        let log = path.with_extension("log").display().to_string();
+
+        let hint = if self.pool.test.envtest { ENVTEST_HINT } else { "" };
+        let details = format!(
+            "{}{hint}  Log: {log}\n  Replay: {}",
+            evidence::describe(run, &differences),
+            replay_file::command(&path)
+        );
+        let report_briefly = |verdict, headline: &str| {
+            announce(&format!("{name} {headline}; see {log}"));
+            Outcome::new(verdict, headline, &details)
+        };
+
+        let turn = self.precedents.borrow_mut().entry(evidence::symptom(run, &differences)).or_default().clone();
+        let mut precedent = turn.lock().await;
+        if let Some(Precedent { label, verdict }) = &*precedent {
+            return Ok(report_briefly(*verdict, &format!("fails like {label}")));
+        }
+
+        if run.verdict(&differences) == Verdict::Failed && !self.pool.has_ended() {
+            announce(&format!("a run has failed with {name}; rerunning it with and without"));
+        }
+        let finding = investigate(self.pool, run).await?;
+        if self.pool.has_ended() {
+            return Ok(report_briefly(run.verdict(&differences), "fails, and was not rerun"));
+        }
+
+        let label = self.count_finding(&finding);
+        let text = format!("{}{}{details}", evidence::explain(&run.faults), finding.rates);
+        announce(&format!("{label}: {}", finding.headline));
+        log::print(&text);
+
+        // Another fault may provoke a rare failure more reliably, so that gets reruns of its own.
+        if !matches!(finding.cause, Cause::Flaky | Cause::Unconfirmed) {
+            self.pool.learn_lasting(&differences);
+            *precedent = Some(Precedent { label, verdict: finding.verdict });
+        }
+        if finding.cause == Cause::Bug && self.pool.test.fail_fast {
+            self.pool.cancel();
+        }
+        Ok(Outcome::new(finding.verdict, finding.headline, &text))
+    }
+
+    /// Returns the finding's label.
+    fn count_finding(&self, finding: &Finding) -> String {
+        let mut score = self.score.borrow_mut();
+        if finding.verdict == Verdict::Suspicious {
+            score.suspicions += 1;
+            return format!("suspicious finding {}", score.suspicions);
+        }
+
+        if matches!(finding.cause, Cause::Bug | Cause::Impatient(_)) {
+            self.has_blamed.set(true);
+        }
+        score.bugs += usize::from(finding.cause == Cause::Bug);
+        score.findings += 1;
+        format!("finding {}", score.findings)
+    }
+
+    /// Says why no further trial may start.
+    fn reason_to_end(&self) -> Option<&'static str> {
+        if self.pool.is_stopped() {
+            Some("the search was stopped")
+        } else if self.pool.has_ended() {
+            Some("--fail-fast")
+        } else if self.runs_left() == 0 {
+            Some("--runs was reached")
+        } else if self.time_left().is_zero() {
+            Some("--time was over")
+        } else {
+            None
+        }
+    }
+
+    fn runs_left(&self) -> usize {
+        self.pool.test.runs.map_or(usize::MAX, |runs| runs as usize - self.started.get())
+    }
+
+    fn time_left(&self) -> Duration {
+        self.pool.test.time.unwrap_or(EXPLORE_TIME).saturating_sub(self.begun.elapsed())
+    }
+}
