@@ -55,7 +55,7 @@ pub const CERTIFICATE_NAME_CHARS_MAX: usize = 64;
 pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// Time between two polls of the TLS files. A changed file is loaded once two polls find the same contents.
-pub const TLS_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+pub const TLS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a CA stays trusted after it is removed from the CA file. A restart ends this period at once.
 pub const FORMER_CA_TIME: Duration = Duration::from_secs(600);
@@ -211,11 +211,11 @@ pub const READY_BYTES_MAX: u64 = 1 << 20;
 pub const COPY_BYTES_MAX: usize = 16 * 1024;
 
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.
-pub const ITEM_BYTES: u64 = 128;
+pub const ARRANGED_KEY_BYTES: u64 = 128;
 
 /// Pages of paginated lists for which the count of remaining keys is cached. Above this number the oldest count is
 /// dropped, and the next page of that list has to count its keys again.
-pub const PAGES_MAX: usize = 4_096;
+pub const CACHED_PAGE_COUNTS_MAX: usize = 4_096;
 
 /// Revisions by which a watch hub without streams may lag; then its thread is woken.
 pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
@@ -260,10 +260,10 @@ pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bytes of two WAL segments on a large disk.
-pub const DISK_PART_BYTES_MAX: u64 = 64 << 20;
+pub const TWO_SEGMENTS_BYTES_MAX: u64 = 64 << 20;
 
 /// Bytes of two WAL segments on the smallest disk.
-pub const DISK_PART_BYTES_MIN: u64 = 1 << 20;
+pub const TWO_SEGMENTS_BYTES_MIN: u64 = 1 << 20;
 
 /// A write or fsync of the WAL that takes this long is reported.
 pub const DISK_SLOW_TIME: Duration = Duration::from_millis(250);
@@ -393,10 +393,9 @@ pub const REPAIR_ATTEMPTS_MAX: usize = 5;
 /// not respond. After that, the member relies on the responses of the other peers.
 pub const SLOW_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How long the only member of a new cluster waits for incoming peer connections, which would show that a running
-/// cluster expects a member at this address. It is longer than [`PEER_DIAL_PAUSE_MAX`], so that each peer dials at
-/// least once.
-pub const CALLERS_WAIT: Duration = Duration::from_millis(400);
+/// How long a starting member waits for incoming peer connections, which would show that a running cluster expects a
+/// member at this address. It is longer than [`PEER_DIAL_PAUSE_MAX`], so that each peer dials at least once.
+pub const INCOMING_PEER_WAIT: Duration = Duration::from_millis(400);
 
 /// For how long after a recovery the members call the addresses of the replaced cluster, to stop its members. Later the
 /// addresses may have been reassigned, so an old member is stopped only when it calls a new member.
@@ -517,7 +516,7 @@ pub const PEER_MANIFEST_BYTES_MAX: u64 = 2 << 30;
 pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;
 
 /// The minimum timeout for receiving the next part of a file. After a timeout, the connection is reopened.
-pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
+pub const PEER_PART_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 // Traces, and reports of load and quotas.
 

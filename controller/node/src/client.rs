@@ -93,13 +93,13 @@ impl Client {
 
     /// Reads an object; `None` if it does not exist.
     pub(super) async fn get(&self, path: &str) -> Result<Option<Value>> {
-        self.send("GET", path, &Value::Null).await
+        self.send_json("GET", path, &Value::Null).await
     }
 
     /// Sends a request, whose body may be null. Returns `None` for the status 404.
-    pub(super) async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Option<Value>> {
+    pub(super) async fn send_json(&self, method: &str, path: &str, body: &Value) -> Result<Option<Value>> {
         let exchange = async {
-            let response = self.open(method, path, body).await?;
+            let response = self.start_json_request(method, path, body).await?;
             if response.status() == StatusCode::NOT_FOUND {
                 return Ok(None);
             }
@@ -109,9 +109,15 @@ impl Client {
     }
 
     /// Sends a request without a body, which must succeed within these bounds.
-    pub async fn ask(&self, method: &str, path: &str, wait_max: Duration, bytes_max: usize) -> Result<Value> {
+    pub async fn fetch_json_within(
+        &self,
+        method: &str,
+        path: &str,
+        wait_max: Duration,
+        bytes_max: usize,
+    ) -> Result<Value> {
         let exchange = async {
-            let response = self.open(method, path, &Value::Null).await?;
+            let response = self.start_json_request(method, path, &Value::Null).await?;
             read_json(response, bytes_max).await
         };
         self.with_timeout(method, path, wait_max, exchange).await
@@ -119,7 +125,7 @@ impl Client {
 
     /// Sends a GET, which must succeed, and returns the body as a stream. The caller bounds its time and size.
     pub(super) async fn stream(&self, path: &str) -> Result<Body> {
-        successful_body(self.open("GET", path, &Value::Null).await?).await
+        successful_body(self.start_json_request("GET", path, &Value::Null).await?).await
     }
 
     /// The server's URL.
@@ -128,7 +134,7 @@ impl Client {
     }
 
     /// Sends a request with JSON, and returns when the response's head has arrived.
-    async fn open(&self, method: &str, path: &str, body: &Value) -> Result<Response<Body>> {
+    async fn start_json_request(&self, method: &str, path: &str, body: &Value) -> Result<Response<Body>> {
         let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
         let request = Request::builder().method(method).uri(path).header("content-type", "application/json");
         self.forward(request.body(body)?).await

@@ -93,12 +93,12 @@ async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: 
             "usages": ["digital signature", usage],
         },
     });
-    let created = api.send("POST", SIGNING_REQUESTS, &request).await?.context("the API signs no certificates")?;
+    let created = api.send_json("POST", SIGNING_REQUESTS, &request).await?.context("the API signs no certificates")?;
 
     // The request is deleted even if it was not signed.
     let path = format!("{SIGNING_REQUESTS}/{}", created.name());
     let approved = approve(api, &path, created).await;
-    let deleted = api.send("DELETE", &path, &Value::Null).await;
+    let deleted = api.send_json("DELETE", &path, &Value::Null).await;
 
     let certificate = approved.with_context(|| format!("get a certificate from {signer}"))?;
     deleted?;
@@ -109,7 +109,8 @@ async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: 
 /// need to wait.
 async fn approve(api: &Client, path: &str, mut request: Value) -> Result<String> {
     request.push("status.conditions", json!({"type": "Approved", "status": "True", "reason": "MechiControlNode"}));
-    let signed = api.send("PUT", &format!("{path}/approval"), &request).await?.context("the request was deleted")?;
+    let signed =
+        api.send_json("PUT", &format!("{path}/approval"), &request).await?.context("the request was deleted")?;
 
     ensure!(signed.has("status.certificate"), "it is not signed: {:?}", signed.condition("Failed").text("message"));
     Ok(String::from_utf8(BASE64_STANDARD.decode(signed.text("status.certificate"))?)?)

@@ -108,7 +108,7 @@ fn judge_watches(evidence: &Evidence<'_>, replay: &Replay) -> Result<Verdict, Ma
     }
 
     let revisions = FIRST_WRITE_REVISION..=replay.through;
-    let known_ns = revisions.map(|revision| (revision, sightings.first_ns(revision))).collect();
+    let first_seen_ns = revisions.map(|revision| (revision, sightings.first_ns(revision))).collect();
 
     let mut compactions = Vec::new();
     for pair in &pairs {
@@ -119,6 +119,6 @@ fn judge_watches(evidence: &Evidence<'_>, replay: &Replay) -> Result<Verdict, Ma
         }
     }
 
-    let truth = Truth::new(replay.changes(), known_ns, compactions);
+    let truth = Truth::new(replay.changes(), first_seen_ns, compactions);
     Ok(watch::check(evidence.streams, &truth, &evidence.ending))
 }

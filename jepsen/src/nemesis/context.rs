@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 /// How long a majority without faults may take to serve again.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the faults continue after the last required effect, so that the fault which caused it is not cut short.
+/// Extra time after the faults have had enough visible consequences ([`Schedule::effects`]), so that the last fault can
+/// finish.
 const LAST_FAULT_LENGTH: Duration = Duration::from_secs(1);
 
 /// When the faults end.

@@ -136,7 +136,7 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
 pub const DRIVER_EVENTS_MAX: usize = 65_536;
 
 /// The fewest milliseconds between two ticks of a member; raft's tick is the heartbeat interval.
-pub const DRIVER_TICK_MS: u64 = 10;
+pub const DRIVER_TICK_MS_MIN: u64 = 10;
 
 /// The most milliseconds between two ticks, however long the heartbeat interval is.
 pub const DRIVER_TICK_MS_MAX: u64 = 100;
@@ -235,7 +235,7 @@ pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 /// Leases that the leader ends, or checkpoints, with each tick; more wait, so that they do not delay clients' writes.
 pub const LEASE_EXPIRE_BATCH_MAX: usize = 100;
 
-/// Milliseconds between two ticks above which the process is assumed to have stood still.
+/// The process is assumed to have been frozen if two ticks are at least this many milliseconds apart.
 pub const LEASE_PAUSE_MS: u64 = 1_000;
 
 /// Milliseconds after a pause of the process in which no lease ends: keep-alives that wait in the connections are read
@@ -300,7 +300,8 @@ pub const WATCH_EAGER_MS_MIN: u64 = 250;
 /// Milliseconds for which one progress request makes its stream eager at most.
 pub const WATCH_EAGER_MS_MAX: u64 = 10_000;
 
-/// Milliseconds between two progress notifications of an eager stream.
+/// The fewest milliseconds between two progress notifications of an eager stream. The gap grows with the number of
+/// notified watchers.
 pub const WATCH_EAGER_GAP_MS_MIN: u64 = 5;
 
 /// Requests of one watch stream that the hub has not handled. Beyond this, the client waits.
@@ -337,7 +338,7 @@ pub const QUOTA_BURST_SECONDS: u64 = 60;
 pub const QUOTA_DELETION_PUTS_MAX: u64 = 4;
 
 /// Keys for which the use of a quota's reserve is tracked. At this bound, the counts of all keys are reset.
-pub const QUOTA_TERMINATING_KEYS_MAX: usize = 65_536;
+pub const QUOTA_RESERVE_KEYS_MAX: usize = 65_536;
 
 /// Prefixes whose write rate is metered with a leaky bucket. At this bound, the emptier half of the buckets is dropped.
 pub const QUOTA_BUCKETS_MAX: usize = 16_384;

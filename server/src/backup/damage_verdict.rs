@@ -7,7 +7,7 @@
 
 use super::chain::{Backup, DamageLocation};
 use super::layout::Object;
-use super::limits::{RETRIALS_MAX, SUSPECTS_MAX};
+use super::limits::{PROOF_RETRIES_MAX, SUSPECTS_MAX};
 use super::proof::{AfterRead, Proof};
 use super::replay::Budget;
 use super::target::Target;
@@ -98,7 +98,7 @@ impl Retrials {
 
         for marked in backups.iter().filter(|backup| backup.has_damage_marks()) {
             let attempts = self.attempts.entry(marked.folder.clone()).or_default();
-            if *attempts == RETRIALS_MAX {
+            if *attempts == PROOF_RETRIES_MAX {
                 continue;
             }
 

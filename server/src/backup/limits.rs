@@ -71,7 +71,7 @@ pub(super) const DISK_RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Bytes of changes that a replay keeps in memory; more go to its scratch files.
 pub(super) const REPLAY_VALUES_BYTES_MAX: u64 = 32 << 20;
 
-/// Bytes of an error response of S3 that are searched for its code.
+/// Bytes of an error response of S3 that are read.
 pub(super) const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// How many characters of an S3 error message are shown.
@@ -121,7 +121,7 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(600);
 pub(super) const SUSPECTS_MAX: usize = 64;
 
 /// How many times in one term a leader retries the proof of a backup that is marked as damaged.
-pub(super) const RETRIALS_MAX: u32 = 3;
+pub(super) const PROOF_RETRIES_MAX: u32 = 3;
 
 /// How many unusually long intervals between backups retention attributes to wrong clocks. It counts further ones as
 /// downtime.

@@ -1,7 +1,7 @@
 //! The settings of continuous backups.
 
 use super::flags::Flags;
-use super::limits::{BACKUP_INTERVAL_LEAST, BACKUP_INTERVAL_MOST, BACKUP_RATE_BYTES_LEAST};
+use super::limits::{BACKUP_INTERVAL_MAX, BACKUP_INTERVAL_MIN, BACKUP_RATE_BYTES_MIN};
 use super::value;
 use std::fmt;
 use std::path::PathBuf;
@@ -91,9 +91,9 @@ pub(super) fn backups(flags: &Flags) -> Result<Option<Backups>, String> {
 
     let interval = duration("backup-interval")?;
     let full_interval = duration("backup-full-interval")?;
-    if !(BACKUP_INTERVAL_LEAST..=BACKUP_INTERVAL_MOST).contains(&interval) {
+    if !(BACKUP_INTERVAL_MIN..=BACKUP_INTERVAL_MAX).contains(&interval) {
         return Err(format!(
-            "--backup-interval must be between {BACKUP_INTERVAL_LEAST:?} and {BACKUP_INTERVAL_MOST:?} (set to \
+            "--backup-interval must be between {BACKUP_INTERVAL_MIN:?} and {BACKUP_INTERVAL_MAX:?} (set to \
              {interval:?})"
         ));
     }
@@ -103,8 +103,8 @@ pub(super) fn backups(flags: &Flags) -> Result<Option<Backups>, String> {
 
     let bytes_per_second =
         value::parse_bytes(flags.get("backup-rate")).map_err(|why| format!("--backup-rate {why}"))?;
-    if bytes_per_second < BACKUP_RATE_BYTES_LEAST {
-        let least = value::shown_bytes(BACKUP_RATE_BYTES_LEAST);
+    if bytes_per_second < BACKUP_RATE_BYTES_MIN {
+        let least = value::shown_bytes(BACKUP_RATE_BYTES_MIN);
         return Err(format!("--backup-rate must be at least {least} (set to {bytes_per_second} bytes)"));
     }
 

@@ -6,20 +6,20 @@ use std::time::Duration;
 /// wait in the system's backlog until one ends.
 pub const CONNECTIONS_MAX: usize = 20_000;
 
-/// The share (1/n) of [`CONNECTIONS_MAX`] that one client address may have; further connections from it are closed.
+/// The share (1/n) of all connection slots that one client address may have; further connections from it are closed.
 /// Loopback and unix sockets have no such bound, and IPv6 addresses are counted by their /64 network.
-pub const CONNECTIONS_ADDRESS_PART: usize = 2;
+pub const CONNECTIONS_ADDRESS_SHARE: usize = 2;
 
 /// Connections that may be in their *greeting*: the TLS handshake, and the wait for the first bytes of HTTP. Above this
 /// number, the oldest silent or slow connection is closed.
 pub const GREETINGS_MAX: usize = 1_024;
 
 /// The share (1/n) of all connections that may be in a handshake, if that is less than [`GREETINGS_MAX`].
-pub const GREETINGS_PART: usize = 4;
+pub const GREETINGS_SHARE: usize = 4;
 
 /// After this time a connection in a handshake counts as slow. If none is silent or slow at [`GREETINGS_MAX`], the new
 /// connection is closed: otherwise many reconnecting clients would evict each other, and no handshake would end.
-pub const GREETING_YOUNG: Duration = Duration::from_secs(1);
+pub const GREETING_SLOW_AFTER: Duration = Duration::from_secs(1);
 
 /// How long a TLS handshake may take; then the connection is closed.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +47,8 @@ pub const BACKLOG: i32 = 1_024;
 /// How long a client may take to send a connection's first bytes, and a request's HTTP/1 head; then it is closed.
 pub const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of a request's HTTP/2 header list; a longer one is refused by the HTTP/2 library.
+/// Bytes of a request's HTTP/2 header list on a connection that hyper serves; hyper refuses a longer one. The lenient
+/// HTTP/2 server for clients uses the gRPC layer's `HEADER_BYTES_MAX` instead.
 pub const HEADER_LIST_BYTES_MAX: u32 = 16 * 1024;
 
 /// Headers of an HTTP/1 request; one with more is refused with 431.
@@ -69,12 +70,13 @@ pub const PENDING_RESETS_MAX: usize = 2_000;
 /// already reset.
 pub const RAPID_RESETS_MAX: usize = 20_000;
 
-/// Frames after which a client's connection stops reading, until it has started their calls and other tasks have run.
+/// The maximum number of frames that a client's connection reads in a row. It then starts their calls, and yields to
+/// other tasks.
 pub const TURN_FRAMES_MAX: usize = 512;
 
 /// Bytes of one read from a client's HTTP/2 connection. A read is always processed completely, so this also bounds how
 /// far a connection can exceed [`TURN_FRAMES_MAX`].
-pub const TRANSLATED_BYTES_MAX: usize = 32 << 10;
+pub const HTTP2_READ_BYTES_MAX: usize = 32 << 10;
 
 /// The memory that one connection's unread DATA frames of less than 256 bytes may take; with more, the connection is
 /// closed. It is enough for a stream's whole window of keep-alives, which pile up while there is no leader.
@@ -100,7 +102,7 @@ pub const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// How long open connections may take to end after the shutdown began; then they are dropped.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// How long to wait before accepting again when the system has no file descriptor left.
+/// The pause after a failed `accept`, for example when the process is out of file descriptors.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// How long a health check's read may take; then it counts as failed.
@@ -110,13 +112,13 @@ pub const HEALTH_READ_TIMEOUT: Duration = Duration::from_secs(7);
 /// number of series.
 pub const CLIENT_VERSIONS_MAX: usize = 64;
 
-/// Bytes that the process may use in addition to `MEMORY_SHARE` times its memory limit: connections, requests in
-/// flight, code. The default limit is derived from the machine's or cgroup's memory minus these.
-pub const MEMORY_BESIDE_BYTES: u64 = 320 << 20;
+/// The fixed overhead for connections, requests in flight and code. The default memory limit is `(machine's or cgroup's
+/// memory - MEMORY_OVERHEAD_BYTES) / MEMORY_OVERHEAD_FACTOR`.
+pub const MEMORY_OVERHEAD_BYTES: u64 = 320 << 20;
 
 /// The factor by which the process's memory may exceed `--memory-limit`, to allow for the overhead of the allocator and
 /// the store.
-pub const MEMORY_SHARE: u64 = 2;
+pub const MEMORY_OVERHEAD_FACTOR: u64 = 2;
 
 /// The least memory limit, in bytes; a smaller one is refused, since indexes and connections alone need as much.
 pub const MEMORY_LIMIT_MIN: u64 = 64 << 20;
@@ -125,13 +127,13 @@ pub const MEMORY_LIMIT_MIN: u64 = 64 << 20;
 pub const SNAPSHOT_LOG_BYTES_LEAST: u64 = 1 << 20;
 
 /// The shortest `--backup-interval`; a shorter one is refused.
-pub const BACKUP_INTERVAL_LEAST: Duration = Duration::from_millis(10);
+pub const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// The longest `--backup-interval`; a longer one is refused, because the changes wait in memory meanwhile.
-pub const BACKUP_INTERVAL_MOST: Duration = Duration::from_secs(300);
+pub const BACKUP_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// The lowest `--backup-rate`; a lower one is refused.
-pub const BACKUP_RATE_BYTES_LEAST: u64 = 1 << 20;
+pub const BACKUP_RATE_BYTES_MIN: u64 = 1 << 20;
 
 /// Years for which a generated certificate may be valid; more are refused.
 pub const CERTIFICATE_YEARS_MAX: u16 = 100;
@@ -183,14 +185,15 @@ pub const UNFINISHED_OVERHEAD_BYTES: usize = 8 << 10;
 pub const UNFINISHED_SMALL_BYTES: usize = 64 << 10;
 
 /// After this time an unfinished input counts as slow, and any other input may evict it from a full budget.
-pub const UNFINISHED_YOUNG: Duration = Duration::from_secs(1);
+pub const UNFINISHED_SLOW_AFTER: Duration = Duration::from_secs(1);
 
 /// Bytes of one read from a connection of HTTP/1 or WebSocket. The libraries keep a buffer of that size for each
 /// connection.
 pub const HTTP1_READ_BYTES: usize = 8 << 10;
 
-/// Bytes of a message in protobuf that the JSON gateway sends in a stream or a WebSocket; a larger one is refused.
-pub const GATEWAY_ANSWER_BYTES_MAX: u64 = 128 << 20;
+/// The largest message that the JSON gateway sends in a stream or a WebSocket, measured before its conversion to JSON.
+/// A larger one is refused.
+pub const GATEWAY_RESPONSE_BYTES_MAX: u64 = 128 << 20;
 
 /// The share (1/n) of `--memory-limit` that one message of the JSON gateway may take.
 pub const GATEWAY_MEMORY_SHARE: u64 = 8;

@@ -3,7 +3,7 @@
 //! The limit is the machine's RAM, or less if a cgroup says so. It is read anew each time, since a container can be
 //! resized while it runs.
 
-use super::limits::{MEMORY_BESIDE_BYTES, MEMORY_LIMIT_MIN, MEMORY_SHARE};
+use super::limits::{MEMORY_LIMIT_MIN, MEMORY_OVERHEAD_BYTES, MEMORY_OVERHEAD_FACTOR};
 use crate::platform;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -57,7 +57,7 @@ pub fn total() -> u64 {
 
 /// The `--memory-limit` with which a process, including its overhead, fits into `total` bytes.
 fn limit_fitting_into(total: u64) -> u64 {
-    (total.saturating_sub(MEMORY_BESIDE_BYTES) / MEMORY_SHARE).max(MEMORY_LIMIT_MIN)
+    (total.saturating_sub(MEMORY_OVERHEAD_BYTES) / MEMORY_OVERHEAD_FACTOR).max(MEMORY_LIMIT_MIN)
 }
 
 /// The memory of this process at one moment.
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn twice_the_default_limit_plus_overhead_fits_into_memory() {
         for total in [512 << 20, 1 << 30, 24 << 30] {
-            assert_eq!(limit_fitting_into(total) * 2 + MEMORY_BESIDE_BYTES, total);
+            assert_eq!(limit_fitting_into(total) * 2 + MEMORY_OVERHEAD_BYTES, total);
         }
         assert_eq!(limit_fitting_into(1 << 20), MEMORY_LIMIT_MIN);
     }

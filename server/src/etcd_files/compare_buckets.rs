@@ -4,7 +4,7 @@
 //! the same entry. The member with the newer log therefore compares the current items one by one, and ignores
 //! (*excuses*) any item that may have been changed by an entry after the other member's commit index.
 
-use super::limits::{OPEN_ITEMS_MAX, OPEN_NAME_BYTES_MAX};
+use super::limits::{UNCOMMITTED_ITEMS_MAX, UNCOMMITTED_NAME_BYTES_MAX};
 use super::requests::{LoggedStep, Step};
 use anyhow::Result;
 use mechi_core::types::Index;
@@ -73,11 +73,11 @@ pub fn difference(own: &StateMeta, wal_dir: &Path, older: &Older<'_>) -> Result<
 /// The items that these uncommitted entries may change, truncated to the limits on what a member publishes.
 pub(super) fn uncommitted_items(steps: &[LoggedStep]) -> Vec<Item> {
     let is_short = |item: &Item| match item {
-        Item::User(name) | Item::Role(name) => name.len() <= OPEN_NAME_BYTES_MAX,
+        Item::User(name) | Item::Role(name) => name.len() <= UNCOMMITTED_NAME_BYTES_MAX,
         _ => true,
     };
     let items: BTreeSet<_> = steps.iter().flat_map(|logged| changed_by(&logged.step)).collect();
-    items.into_iter().filter(is_short).take(OPEN_ITEMS_MAX).collect()
+    items.into_iter().filter(is_short).take(UNCOMMITTED_ITEMS_MAX).collect()
 }
 
 /// The items that differ between two states, or that only one of them has.

@@ -17,7 +17,7 @@ pub(super) const SAMPLES_MAX: usize = 32;
 
 /// How many items (users, roles and leases) a member reports as possibly changed by its uncommitted entries. A change
 /// to a further item looks like divergence, so the takeover then waits for one more member.
-pub(super) const OPEN_ITEMS_MAX: usize = 1_024;
+pub(super) const UNCOMMITTED_ITEMS_MAX: usize = 1_024;
 
 /// The maximum length of a reported item's name. Items with longer names are not reported.
-pub(super) const OPEN_NAME_BYTES_MAX: usize = 128;
+pub(super) const UNCOMMITTED_NAME_BYTES_MAX: usize = 128;

@@ -9,7 +9,7 @@ use super::hello::Lane;
 use super::shared::Shared;
 use crate::failpoint::failpoint;
 use crate::limits::{
-    PEER_DIAL_PAUSE_MAX, PEER_FETCH_ATTEMPTS_MAX, PEER_OVERHEAD_BYTES, PEER_PART_BYTES, PEER_PART_TIMEOUT,
+    PEER_DIAL_PAUSE_MAX, PEER_FETCH_ATTEMPTS_MAX, PEER_OVERHEAD_BYTES, PEER_PART_BYTES, PEER_PART_TIMEOUT_MIN,
 };
 use crate::storage::disk::RealFile;
 use futures_util::StreamExt;
@@ -231,7 +231,7 @@ impl Puller {
 
     /// How long the next part may take.
     fn part_timeout(&self) -> Duration {
-        self.shared.dialer.timeouts.silence.max(PEER_PART_TIMEOUT)
+        self.shared.dialer.timeouts.silence.max(PEER_PART_TIMEOUT_MIN)
     }
 
     /// Like [`Puller::unless_given_up`], but also fails after `time`.

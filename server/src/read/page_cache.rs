@@ -1,7 +1,7 @@
 //! Caches how many keys and bytes of a paged list remain after each page, so that the request for the next page does
 //! not have to count them again.
 
-use crate::limits::PAGES_MAX;
+use crate::limits::CACHED_PAGE_COUNTS_MAX;
 use bytes::Bytes;
 use mechi_core::mvcc::Totals;
 use parking_lot::Mutex;
@@ -50,7 +50,7 @@ impl PageCounts {
             inner.order.push_back(page);
         }
 
-        if inner.order.len() > PAGES_MAX
+        if inner.order.len() > CACHED_PAGE_COUNTS_MAX
             && let Some(oldest) = inner.order.pop_front()
         {
             inner.remaining.remove(&oldest);
@@ -68,7 +68,7 @@ mod tests {
         let pages = PageCounts::default();
         let end = Bytes::from_static(b"z");
         let key = |n: usize| Bytes::from(format!("k{n}"));
-        for n in 0..=PAGES_MAX {
+        for n in 0..=CACHED_PAGE_COUNTS_MAX {
             pages.put(7, key(n), end.clone(), Totals { keys: n as u64, framed_bytes: 0 });
         }
         assert_eq!(pages.get(7, &key(0), &end), None);

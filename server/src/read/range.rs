@@ -208,7 +208,7 @@ impl Reads {
         // Reserve memory for all items at once. A sort by value also needs all values in memory.
         let value_bytes = if by_value { totals.framed_bytes } else { 0 };
         let seat = list_seat(self.queues.as_ref()).await;
-        let budget = self.reserve(totals.keys * limits::ITEM_BYTES + value_bytes).await;
+        let budget = self.reserve(totals.keys * limits::ARRANGED_KEY_BYTES + value_bytes).await;
 
         // Without filters or an explicit order, etcd sorts only the first keys: one more than the limit.
         let is_limited_before_sort = request.sort_order() == SortOrder::None && !has_filters(request);

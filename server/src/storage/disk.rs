@@ -230,15 +230,20 @@ impl Disk for RealDisk {
     }
 }
 
-/// Turns the error for a lost file or folder into `None`. It is lost if it is gone, or if the drive cannot read it.
+/// Turns the error for a lost file or folder into `None`.
 ///
 /// Any other error, such as a lack of permission or of descriptors, may hide intact data, and so remains an error.
 pub(super) fn unless_lost<T>(read: io::Result<T>) -> io::Result<Option<T>> {
-    let gone = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory, io::ErrorKind::IsADirectory];
     match read {
-        Err(error) if gone.contains(&error.kind()) || sectors::is_unreadable(&error) => Ok(None),
+        Err(error) if is_lost(&error) => Ok(None),
         read => read.map(Some),
     }
+}
+
+/// Whether `error` means that a file or folder is gone, or that the drive cannot read it.
+pub(super) fn is_lost(error: &io::Error) -> bool {
+    let gone = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory, io::ErrorKind::IsADirectory];
+    gone.contains(&error.kind()) || sectors::is_unreadable(error)
 }
 
 #[cfg(feature = "failpoints")]

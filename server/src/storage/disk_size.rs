@@ -3,7 +3,7 @@
 //! If a file system reports no size, or the query fails, we assume that its space is unlimited. Only a failed write
 //! then shows that it is full.
 
-use crate::limits::{DISK_PART_BYTES_MAX, DISK_PART_BYTES_MIN};
+use crate::limits::{TWO_SEGMENTS_BYTES_MAX, TWO_SEGMENTS_BYTES_MIN};
 use mechi_core::limits::DISK_DATA_SIXTEENTHS;
 use rustix::fs::StatVfs;
 use std::path::Path;
@@ -87,13 +87,13 @@ pub fn capacity(total: u64) -> u64 {
 /// directory is built from other files, as in a repair.
 pub fn two_segments_bytes(total: u64) -> u64 {
     let whole_mib = total / TWO_SEGMENTS_SHARE / MIB;
-    (whole_mib * MIB).clamp(DISK_PART_BYTES_MIN, DISK_PART_BYTES_MAX)
+    (whole_mib * MIB).clamp(TWO_SEGMENTS_BYTES_MIN, TWO_SEGMENTS_BYTES_MAX)
 }
 
 /// Returns the maximum size of a WAL segment on a disk of `total` bytes. A small disk needs small segments, because the
 /// WAL frees only whole segments, and also keeps spare ones.
 pub fn segment_bytes(total: Option<u64>) -> u64 {
-    total.map_or(DISK_PART_BYTES_MAX, two_segments_bytes) / 2
+    total.map_or(TWO_SEGMENTS_BYTES_MAX, two_segments_bytes) / 2
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! compare its keys with theirs. So, as soon as it starts, it finds out which of them agree with each other.
 
 use super::decide::Log;
-use super::limits::{ASK_INTERVAL, HASH_ATTEMPTS_MAX, HASH_PAUSE, HASH_TIME_MAX};
+use super::limits::{HASH_ATTEMPTS_MAX, HASH_TIME_MAX, POLL_INTERVAL, RETRY_PAUSE};
 use super::peers::{Asker, Heard, NoAnswer};
 use crate::config::urls::Url;
 use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
@@ -53,7 +53,7 @@ pub(super) async fn agreeing(asker: &Asker, cluster: u64, log: &Log, heard: &Mut
     let running_etcds = || running(log, &heard.lock());
     for _ in 0..HASH_ATTEMPTS_MAX {
         while running_etcds().len() < log.quorum() {
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         let etcds = running_etcds();
         let mut hashes = ask_all(asker, cluster, &etcds, NEWEST_REVISION).await;
@@ -70,7 +70,7 @@ pub(super) async fn agreeing(asker: &Asker, cluster: u64, log: &Log, heard: &Mut
                 return equal;
             }
         }
-        sleep(HASH_PAUSE).await;
+        sleep(RETRY_PAUSE).await;
     }
 
     tracing::warn!(

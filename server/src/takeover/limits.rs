@@ -33,14 +33,14 @@ pub(super) const ETCD_GROWTH_BYTES: u64 = 16 << 20;
 pub(super) const AUDIT_DELAY: Duration = Duration::from_secs(8);
 
 /// The normal interval at which a peer is polled.
-pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The polling interval during the switch, and the pause before a waiting member reconsiders its next step.
 pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long polling stays at [`STEP_INTERVAL`] after a peer was last seen switching. The peer may be briefly
 /// unreachable while it rebinds its listeners.
-pub(super) const HURRY_TIME: Duration = Duration::from_secs(1);
+pub(super) const FAST_POLL_TIME: Duration = Duration::from_secs(1);
 
 /// The time after which an unchanged progress report is logged again.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ pub(super) const HASH_ATTEMPTS_MAX: usize = 5;
 pub(super) const READ_ATTEMPTS_MAX: usize = 2;
 
 /// The time between two comparisons of etcd's members, or two reads of a running etcd's files.
-pub(super) const HASH_PAUSE: Duration = Duration::from_secs(2);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a member waits before it begins a preparation. If the others have already switched, it learns of their
 /// decision within this time, and skips the conversion.

@@ -57,7 +57,7 @@ use converter::{Converter, Work};
 use decide::{Log, Stage, Standing, Step};
 use directory::{Directory, KEPT, REPLACE, Record, STATES, fence_file};
 use fetch::Fetch;
-use limits::{ASK_INTERVAL, PREPARE_DELAY, STEP_INTERVAL};
+use limits::{POLL_INTERVAL, PREPARE_DELAY, STEP_INTERVAL};
 use mechi_core::disk::Disk;
 use mechi_etcd::directory::{DATABASE, lock};
 use own_standing::{bootstrap, first_standing};
@@ -420,7 +420,7 @@ impl<'a> Takeover<'a> {
             }
         }
 
-        sleep(ASK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         Ok(false)
     }
 

@@ -6,7 +6,7 @@
 
 use super::decide::{Log, Stage, Standing};
 use super::directory::state_file;
-use super::limits::{ASK_INTERVAL, FILE_BYTES_MAX, FILE_TIME_MAX, HURRY_TIME, OWN_URL_TIME_MAX, STEP_INTERVAL};
+use super::limits::{FAST_POLL_TIME, FILE_BYTES_MAX, FILE_TIME_MAX, OWN_URL_TIME_MAX, POLL_INTERVAL, STEP_INTERVAL};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
@@ -124,11 +124,11 @@ impl Asker {
                 Err(why) => *why == NoAnswer::StillReading,
             };
             if is_urgent {
-                polls_fast_until = Instant::now() + HURRY_TIME;
+                polls_fast_until = Instant::now() + FAST_POLL_TIME;
             }
             heard.lock().insert(peer.clone(), answer);
 
-            let interval = if Instant::now() < polls_fast_until { STEP_INTERVAL } else { ASK_INTERVAL };
+            let interval = if Instant::now() < polls_fast_until { STEP_INTERVAL } else { POLL_INTERVAL };
             sleep(interval).await;
         }
     }

@@ -1,6 +1,6 @@
 //! What an operator sees of a takeover: one sentence, in the log and in the responses to health probes.
 
-use super::limits::{ASK_INTERVAL, REPEAT_INTERVAL};
+use super::limits::{POLL_INTERVAL, REPEAT_INTERVAL};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -41,7 +41,7 @@ impl Report {
                 logged_state = state;
                 logged_at = Instant::now();
             }
-            sleep(ASK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

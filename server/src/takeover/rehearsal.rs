@@ -9,7 +9,7 @@ use super::checks::{check_flags, check_member};
 use super::converter::{Converter, Work};
 use super::directory::{Directory, KEPT, STATES};
 use super::hashes::{self, Hash, NEWEST_REVISION};
-use super::limits::{HASH_PAUSE, KUBELET_TIME, READ_ATTEMPTS_MAX, SWITCH_TIME};
+use super::limits::{KUBELET_TIME, READ_ATTEMPTS_MAX, RETRY_PAUSE, SWITCH_TIME};
 use super::own_standing::first_standing;
 use super::peers::Asker;
 use super::prepared::Verify;
@@ -229,7 +229,7 @@ async fn read(asker: &Asker, directory: &Directory, file: &Path) -> Result<Runni
         match read_once(database, directory.disk.root(), &wal_dir, hash) {
             Ok(running) => return Ok(running),
             // etcd may have compacted, or have been in the middle of a write to its WAL.
-            Err(_) if attempt < READ_ATTEMPTS_MAX => tokio::time::sleep(HASH_PAUSE).await,
+            Err(_) if attempt < READ_ATTEMPTS_MAX => tokio::time::sleep(RETRY_PAUSE).await,
             Err(why) => {
                 let file = file.display();
                 bail!("read {file} with this member's WAL: {why:#}. If it is old or of another cluster, save a new one")

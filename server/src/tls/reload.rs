@@ -8,7 +8,7 @@
 
 use super::setup::Setup;
 use super::{Tls, format_time, generated, now, warning_horizon};
-use crate::limits::{CERTIFICATE_WARNING, CERTIFICATE_WARNING_PAUSE, FORMER_CA_TIME, TLS_LOOK_INTERVAL};
+use crate::limits::{CERTIFICATE_WARNING, CERTIFICATE_WARNING_PAUSE, FORMER_CA_TIME, TLS_POLL_INTERVAL};
 use crate::telemetry::metrics::certificates::Expiry;
 use mechi_pki::Certificate;
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
         // The task is cancelled when the runtime ends.
         let Ok(polled) = polling.await else { return };
         watched = polled;
-        tokio::time::sleep(TLS_LOOK_INTERVAL).await;
+        tokio::time::sleep(TLS_POLL_INTERVAL).await;
     }
 }
 

@@ -194,6 +194,7 @@ impl Watches {
     /// A client that watches a folder such as `/a/` may read `/a` or `/a/` to learn the current revision, and then wait
     /// for its watch to reach that revision. So the hub may respond to the read with a progress notification.
     pub fn note_read(&self, key: &[u8], revision: i64) {
+        // The hub knows each folder by its name without the trailing slash.
         let key = prompting_key(key).unwrap_or(key);
         if !self.0.folders.may_have(key) {
             return;

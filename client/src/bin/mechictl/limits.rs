@@ -25,7 +25,7 @@ pub(crate) const TOP_ROWS_MAX: u32 = 50;
 pub(crate) const POLLED_ENDPOINTS_MAX: usize = 64;
 /// The maximum number of open connections to `ui`, the command that serves a web page. Further connections wait.
 pub(crate) const UI_CONNECTIONS_MAX: usize = 128;
-/// The largest HTTP request that `ui` accepts.
+/// The largest head (request line and headers) of an HTTP request that `ui` accepts.
 pub(crate) const UI_HEAD_BYTES_MAX: usize = 256 << 10;
 /// How long `ui` waits for a request's headers before it closes the connection.
 pub(crate) const UI_HEAD_TIME_MAX: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ pub(crate) const CHECKED_FILES_MAX: usize = 1_000;
 /// The largest cluster that `migrate check` accepts, in members.
 pub(crate) const MIGRATED_MEMBERS_MAX: usize = 64;
 /// How long before its expiry a certificate should be renewed.
-pub(crate) const CERTIFICATE_TIME_LEFT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub(crate) const CERTIFICATE_TIME_LEFT_MIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Time between two lines about the progress of an undo.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The largest `history --limit`, in revisions.
@@ -62,7 +62,7 @@ pub(crate) const HISTORY_ROWS_MAX: usize = 1_000_000;
 /// How long mechictl waits for the next events when it reads a server's history by a watch.
 pub(crate) const HISTORY_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The largest message that an undo sends or receives. A larger page of keys is requested again with a lower limit.
-pub(crate) const UNDO_RESPONSE_BYTES_MAX: usize = 64 << 20;
+pub(crate) const UNDO_MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The target size of a page of keys that an undo reads.
 pub(crate) const UNDO_PAGE_BYTES: i64 = 4 << 20;
 /// The maximum number of keys in a page that an undo reads.

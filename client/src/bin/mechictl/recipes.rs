@@ -25,8 +25,8 @@ impl From<Error> for WaitError {
     }
 }
 
-/// A candidate's place in the queue.
-pub(crate) struct Place {
+/// A candidate for a lock or for leadership, with its key in the queue.
+pub(crate) struct Candidate {
     client: Client,
     prefix: Vec<u8>,
     /// The lease, which is kept alive.
@@ -34,13 +34,13 @@ pub(crate) struct Place {
     /// The prefix, followed by the lease's id.
     pub(crate) key: Vec<u8>,
     create_revision: i64,
-    /// The revision at which [`Place::wait`] confirmed that this key is the oldest.
+    /// The revision at which [`Candidate::wait`] confirmed that this key is the oldest.
     pub(crate) held_at: i64,
 }
 
-impl Place {
+impl Candidate {
     /// Creates a lease of `ttl` seconds, and a key with `value` under `name`.
-    pub(crate) async fn take(client: Client, name: &[u8], ttl: i64, value: impl Into<Bytes>) -> Result<Self, Error> {
+    pub(crate) async fn enqueue(client: Client, name: &[u8], ttl: i64, value: impl Into<Bytes>) -> Result<Self, Error> {
         let lease_id = client.lease_grant(ttl, 0).await?.id;
         let lease = client.lease_keep_alive(lease_id).await?;
 

@@ -3,7 +3,7 @@
 //! Authorization computes these rules itself. The rules stored in an aggregated role are only for clients to read, so
 //! no leader has to keep them current: any server corrects them when a request touches ClusterRoles.
 
-use super::{Mentions, rbac, undecided};
+use super::{Prefilter, rbac, undecided};
 use crate::ApiServer;
 use crate::call::Call;
 use crate::limits::{AGGREGATION_STEPS_MAX, WRITE_TRIES_MAX};
@@ -71,7 +71,7 @@ impl ClusterRoles {
     /// Returns a write for each aggregated role whose stored rules are wrong.
     fn corrections(&self) -> Result<Vec<Txn>> {
         let mut corrections = Vec::new();
-        for index in self.mentioning(&Mentions::of(["aggregationRule"]))? {
+        for index in self.mentioning(&Prefilter::of(["aggregationRule"]))? {
             if let Some(correction) = self.correction(index)? {
                 corrections.push(correction);
             }
@@ -130,7 +130,7 @@ impl ClusterRoles {
 
             // The selected roles are pushed in reverse, so that they are popped in order.
             for selector in role.items("aggregationRule.clusterRoleSelectors").iter().rev() {
-                let label_keys = Mentions::of(selector.entries("matchLabels").map(|(key, _)| &**key));
+                let label_keys = Prefilter::of(selector.entries("matchLabels").map(|(key, _)| &**key));
                 for index in self.mentioning(&label_keys)?.into_iter().rev() {
                     let candidate = self.role(index)?;
                     if selects(selector, candidate) {
@@ -144,14 +144,14 @@ impl ClusterRoles {
 
     /// Returns the indexes of the roles whose stored JSON contains all the given strings. Fails once the aggregation
     /// has searched too many roles.
-    fn mentioning(&self, mentions: &Mentions) -> Result<Vec<usize>> {
+    fn mentioning(&self, prefilter: &Prefilter) -> Result<Vec<usize>> {
         self.steps.set(self.steps.get() + self.items.len());
         if self.steps.get() > AGGREGATION_STEPS_MAX {
             let why = format!("the aggregation compares selectors with roles more than {AGGREGATION_STEPS_MAX} times");
             return Err(Status::internal(why));
         }
 
-        Ok((0..self.items.len()).filter(|index| mentions.are_in(&self.items[*index])).collect())
+        Ok((0..self.items.len()).filter(|index| prefilter.matches(&self.items[*index])).collect())
     }
 
     fn role(&self, index: usize) -> Result<&Value> {

@@ -238,19 +238,18 @@ fn undecided(status: Status) -> Status {
     if status.code >= 500 { status } else { Status::new(503, "ServiceUnavailable", status.message) }
 }
 
-/// Strings that an object's JSON must contain. They serve as a prefilter, because searching the text is much cheaper
-/// than parsing it.
-struct Mentions {
+/// Strings that an object's JSON must contain. Searching the text for them is much cheaper than parsing it.
+struct Prefilter {
     /// Each string as JSON writes it, with its quotes.
     literals: Vec<String>,
 }
 
-impl Mentions {
+impl Prefilter {
     fn of<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
         Self { literals: texts.into_iter().map(|text| json!(text).to_string()).collect() }
     }
 
-    fn are_in(&self, item: &KeyValue) -> bool {
+    fn matches(&self, item: &KeyValue) -> bool {
         let Ok(stored) = str::from_utf8(&item.value) else { return false };
         self.literals.iter().all(|literal| stored.contains(literal.as_str()))
     }

@@ -5,7 +5,7 @@
 
 use super::rbac::Decision;
 use super::rules::Access;
-use super::{Mentions, references, undecided};
+use super::{Prefilter, references, undecided};
 use crate::ApiServer;
 use crate::kinds::nodes::LEASES;
 use crate::storage::parse_object;
@@ -137,8 +137,8 @@ impl ApiServer {
     /// Returns the objects under a key prefix whose JSON contains the string `text`.
     async fn objects_mentioning(&self, prefix: &str, text: &str) -> Result<Vec<Value>> {
         let items = self.read_prefix(prefix).await.map_err(undecided)?;
-        let mentions = Mentions::of([text]);
-        items.iter().filter(|item| mentions.are_in(item)).map(parse_object).collect()
+        let prefilter = Prefilter::of([text]);
+        items.iter().filter(|item| prefilter.matches(item)).map(parse_object).collect()
     }
 }
 

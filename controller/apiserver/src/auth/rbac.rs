@@ -5,7 +5,7 @@
 //! every binding, and parse the bindings whose text mentions the user.
 
 use super::rules::Access;
-use super::{MASTERS, Mentions, SERVICE_ACCOUNT, User, undecided};
+use super::{MASTERS, Prefilter, SERVICE_ACCOUNT, User, undecided};
 use crate::ApiServer;
 use crate::call::Call;
 use crate::limits::BINDING_HINTS_MAX;
@@ -159,13 +159,13 @@ impl ApiServer {
     /// Returns a user's bindings in `scope`, which is a namespace, or empty for ClusterRoleBindings. If several
     /// bindings refer to the same role, only the first is returned.
     async fn bindings_of(&self, user: &User, scope: &str) -> Result<Vec<Value>> {
-        let spellings = spellings_as_subject(user);
+        let prefilters = subject_prefilters(user);
         let items = self.read_prefix(&binding_resource(scope).prefix(scope)).await.map_err(undecided)?;
 
         let mut found = Vec::new();
         let mut seen_roles = HashSet::new();
         for item in items {
-            if !spellings.iter().any(|spelling| spelling.are_in(&item)) {
+            if !prefilters.iter().any(|prefilter| prefilter.matches(&item)) {
                 continue;
             }
 
@@ -193,17 +193,17 @@ impl ApiServer {
     }
 }
 
-/// Returns the ways in which a binding can name a user: by a group, by its name, or as a service account.
-fn spellings_as_subject(user: &User) -> Vec<Mentions> {
-    let mut spellings: Vec<Mentions> = user.groups.iter().map(|group| Mentions::of([group.as_str()])).collect();
-    spellings.push(Mentions::of([user.name.as_str()]));
+/// Returns a prefilter for each way that a binding can name a user: by a group, by its name, or as a service account.
+fn subject_prefilters(user: &User) -> Vec<Prefilter> {
+    let mut prefilters: Vec<Prefilter> = user.groups.iter().map(|group| Prefilter::of([group.as_str()])).collect();
+    prefilters.push(Prefilter::of([user.name.as_str()]));
 
     if let Some(account) = user.name.strip_prefix(SERVICE_ACCOUNT)
         && let Some((namespace, name)) = account.split_once(':')
     {
-        spellings.push(Mentions::of([name, namespace]));
+        prefilters.push(Prefilter::of([name, namespace]));
     }
-    spellings
+    prefilters
 }
 
 /// Looks up a resource of the RBAC API group by its plural name.

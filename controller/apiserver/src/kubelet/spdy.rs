@@ -6,7 +6,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 // A frame starts with two 32-bit words. In a data frame, the first word is the stream id. In a control frame, it holds
-// the protocol version and the frame type, of which we need these two.
+// the protocol version and the frame type. We need only the two frame types below.
 const SYN_STREAM: u32 = 0x8003_0001;
 const SYN_REPLY: u32 = 0x8003_0002;
 

@@ -64,7 +64,9 @@ impl Remote {
         let kubeconfig = Kubeconfig::named(self.kubeconfig.clone())
             .or_else(Kubeconfig::in_home)
             .context("set KUBECONFIG or --kubeconfig to the path that `mechi-control up` printed")?;
-        Client::read(&kubeconfig)?.ask(method, &format!("/mechi/{path}"), REMOTE_ANSWER_MAX, REMOTE_BYTES_MAX).await
+        Client::read(&kubeconfig)?
+            .fetch_json_within(method, &format!("/mechi/{path}"), REMOTE_ANSWER_MAX, REMOTE_BYTES_MAX)
+            .await
     }
 }
 

@@ -36,7 +36,7 @@ pub struct Truth {
     /// All changes, in the order of their revisions.
     changes: Vec<Change>,
     /// For each revision, when a response first named it or a later one.
-    known_ns: BTreeMap<i64, u64>,
+    first_seen_ns: BTreeMap<i64, u64>,
     /// The compactions that may have taken effect.
     compactions: Vec<Compaction>,
 }
@@ -51,18 +51,18 @@ impl Truth {
     /// Creates the truth from:
     ///
     /// - `changes`: all changes, in the order of their revisions.
-    /// - `known_ns`: for each revision, when a response first named it or a later one. It may be empty.
+    /// - `first_seen_ns`: for each revision, when a response first named it or a later one. It may be empty.
     /// - `compactions`: the revision and the start of each compaction that may have taken effect.
     pub fn new(
         changes: impl IntoIterator<Item = Change>,
-        known_ns: BTreeMap<i64, u64>,
+        first_seen_ns: BTreeMap<i64, u64>,
         compactions: impl IntoIterator<Item = (i64, u64)>,
     ) -> Self {
         let changes: Vec<Change> = changes.into_iter().collect();
         assert!(changes.is_sorted_by_key(|change| change.revision), "the changes are in order");
 
         let compactions = compactions.into_iter().map(|(revision, invoked_ns)| Compaction { revision, invoked_ns });
-        Self { changes, known_ns, compactions: compactions.collect() }
+        Self { changes, first_seen_ns, compactions: compactions.collect() }
     }
 
     fn newest_revision(&self) -> i64 {

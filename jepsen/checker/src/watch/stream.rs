@@ -397,11 +397,12 @@ impl<'a> StreamChecker<'a> {
         self.check_was_not_late(healed_ns, due_ns);
     }
 
-    /// W13: every change from before `healed_ns` has arrived. A change without a known time must have arrived as well.
+    /// W13: every change from before `healed_ns` must have arrived. So must a change that is not in `first_seen_ns`.
     fn check_caught_up(&mut self, healed_ns: u64, due_ns: u64) {
         let truth = self.truth;
         let position = self.position.unwrap_or(0);
-        let is_due = |change: &Change| truth.known_ns.get(&change.revision).is_none_or(|known| *known <= healed_ns);
+        let is_due =
+            |change: &Change| truth.first_seen_ns.get(&change.revision).is_none_or(|seen_ns| *seen_ns <= healed_ns);
 
         let missing =
             truth.changes_after(position).iter().find(|change| is_due(change) && self.request.selects(change));
@@ -421,7 +422,7 @@ impl<'a> StreamChecker<'a> {
         let Some((at_ns, event)) = stream.events().find(|(at_ns, _)| *at_ns > due_ns) else { return };
 
         let revision = event.kv.mod_revision;
-        if self.truth.known_ns.get(&revision).is_some_and(|known_ns| *known_ns <= healed_ns) {
+        if self.truth.first_seen_ns.get(&revision).is_some_and(|first_seen_ns| *first_seen_ns <= healed_ns) {
             self.report("W13", format!("revision {revision} came at {at_ns} only, and was due at {due_ns}"));
         }
     }

@@ -17,7 +17,7 @@ use crate::store::catalog::Catalog;
 use crate::store::generation::Generation;
 use crate::types::Index;
 
-/// A snapshot lets merges go first until the WAL reaches this multiple of the size that triggers a snapshot.
+/// Pending merges may postpone a snapshot until the WAL has grown by this many times the snapshot threshold.
 const MERGE_DELAY_MULTIPLE: u64 = 3;
 
 /// On a tight disk, a snapshot is due once 1/n of the live data was deleted since the last snapshot.
@@ -41,7 +41,7 @@ impl<D: Disk> Keeper<D> {
         self.snapshotting.needed_by_peer > self.snapshot_index()
     }
 
-    /// Decides whether the next checkpoint becomes a snapshot. Callers wait for one that reaches the index `awaited`.
+    /// Decides whether the next checkpoint becomes a snapshot. A requested snapshot must reach the index `awaited`.
     pub(super) fn plan_snapshot(&mut self, host: &impl Host, usage: &Usage, awaited: Index) {
         if !self.is_snapshot_due(host, usage, awaited) {
             // No snapshot is due, so no retry will clear an earlier failure. Let the failure expire, or the keeper
@@ -88,8 +88,8 @@ impl<D: Disk> Keeper<D> {
 
     /// Whether the WAL has grown enough for a snapshot.
     ///
-    /// No merge runs during a snapshot, so due merges go first for a while. When the files are near their size bound,
-    /// they go first as long as they free more than the snapshot would.
+    /// Merges cannot run during a snapshot, so a pending merge postpones the snapshot for a while. Near the disk bound,
+    /// it does so only if merging frees more space than the snapshot would.
     fn is_log_long(&self, host: &impl Host, usage: &Usage) -> bool {
         let catalog = host.catalog();
         let trigger = self.policy.snapshot_trigger_bytes(usage.live_bytes);

@@ -25,7 +25,7 @@ use crate::effect::{Answer, Effect, Role, RoleKind};
 use crate::input::{Input, Token};
 use crate::lease::LeaseEvent;
 use crate::lessor::{Lessor, OwnCommand, Renewed};
-use crate::limits::{DRIVER_TICK_MS, DRIVER_TICK_MS_MAX, FAST_TICKS_MS, LEASE_PAUSE_MS};
+use crate::limits::{DRIVER_TICK_MS_MAX, DRIVER_TICK_MS_MIN, FAST_TICKS_MS, LEASE_PAUSE_MS};
 use crate::membership::{AppliedChange, Configuration, Roster};
 use crate::outcome::{Error, Fatal};
 use crate::propose::OWN_COMMAND_ID_BASE;
@@ -250,13 +250,13 @@ impl Member {
     /// Whether a caller that is awake anyway should feed a tick at `now`. That may save the wake-up for
     /// [`Member::next_tick`].
     pub fn should_tick_at(&self, now: MonoMillis) -> bool {
-        self.last_tick.is_none_or(|last_tick| now.0 >= last_tick.0 + DRIVER_TICK_MS)
+        self.last_tick.is_none_or(|last_tick| now.0 >= last_tick.0 + DRIVER_TICK_MS_MIN)
     }
 
     /// When the member needs its next [`Input::Tick`]. In a healthy cluster, that is raft's next tick.
     pub fn next_tick(&self) -> MonoMillis {
         let Some(last_tick) = self.last_tick else { return self.now };
-        let soonest = MonoMillis(last_tick.0 + DRIVER_TICK_MS);
+        let soonest = MonoMillis(last_tick.0 + DRIVER_TICK_MS_MIN);
         let latest = MonoMillis(last_tick.0 + DRIVER_TICK_MS_MAX);
         if last_tick < self.fast_ticks_until {
             return soonest;

@@ -306,12 +306,12 @@ fn a_member_asks_for_ticks_only_for_raft_for_leases_and_after_a_change_of_role()
         let next = one.member.next_tick().0;
         gaps.push(next - std::mem::replace(&mut one.now, next));
     }
-    let (alert, later) = gaps.split_at((FAST_TICKS_MS / DRIVER_TICK_MS) as usize);
-    assert!(alert.iter().all(|gap| *gap == DRIVER_TICK_MS), "{alert:?}");
+    let (alert, later) = gaps.split_at((FAST_TICKS_MS / DRIVER_TICK_MS_MIN) as usize);
+    assert!(alert.iter().all(|gap| *gap == DRIVER_TICK_MS_MIN), "{alert:?}");
     // The lease has its second and an election timeout, and ends a millisecond after them.
     let (quiet, last) = later.split_at(100);
     assert!(quiet.iter().all(|gap| *gap == DRIVER_TICK_MS_MAX), "{quiet:?}");
-    assert_eq!(last[0], DRIVER_TICK_MS);
+    assert_eq!(last[0], DRIVER_TICK_MS_MIN);
 }
 
 /// Three members that exchange their messages at once.

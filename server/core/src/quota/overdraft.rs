@@ -14,7 +14,7 @@
 use super::Rules;
 use super::growth::Overdrawn;
 use super::limits::{OVERDRAFT_KEY_BYTES_MAX, OVERDRAFTS_MAX};
-use crate::limits::{QUOTA_REWRITE_BYTES_MAX, QUOTA_TERMINATING_KEYS_MAX};
+use crate::limits::{QUOTA_RESERVE_KEYS_MAX, QUOTA_REWRITE_BYTES_MAX};
 use crate::mvcc::Mvcc;
 use crate::types::KeyRange;
 use bytes::Bytes;
@@ -71,7 +71,7 @@ impl Overdrafts {
         self.is_any_reserve_used = true;
         // Bound the map's size. Clearing it gives every key a fresh share, but the ceilings still bound the total
         // growth.
-        if self.reserve_use.len() >= QUOTA_TERMINATING_KEYS_MAX {
+        if self.reserve_use.len() >= QUOTA_RESERVE_KEYS_MAX {
             self.reserve_use.clear();
         }
         for (key_crc, bytes) in &write.rewrites {

@@ -17,7 +17,7 @@ use super::limits::{RESERVE_BYTES_MIN, RESERVE_KEY_SHARE, RESERVE_SECONDS};
 use super::overdraft::Overdrafts;
 use crate::limits::{
     QUOTA_BUCKETS_MAX, QUOTA_BURST_SECONDS, QUOTA_DELETION_PUTS_MAX, QUOTA_PRECHECK_MS, QUOTA_PREFIX_BYTES_MAX,
-    QUOTA_TERMINATING_KEYS_MAX,
+    QUOTA_RESERVE_KEYS_MAX,
 };
 use crate::mvcc::Mvcc;
 use crate::outcome::quota_excess::{Excess, Limit};
@@ -243,7 +243,7 @@ impl Meter {
 
         // Bound the map's size. Clearing it gives every key a fresh share, but the reserves still bound the total
         // borrowing.
-        if self.loans.len() >= QUOTA_TERMINATING_KEYS_MAX {
+        if self.loans.len() >= QUOTA_RESERVE_KEYS_MAX {
             self.loans.clear();
         }
         self.loans.insert(written.borrower(), loan);

@@ -58,7 +58,7 @@ impl WatchHub {
         let query = SliceQuery {
             from: self.cursor + 1,
             through,
-            history_from: mvcc.history_from(),
+            prev_kv_after: mvcc.history_from(),
             watchers: &self.index,
             loaded: &loaded,
         };
@@ -164,7 +164,7 @@ impl WatchHub {
 
         // Compacted revisions may still exist until they are swept. Clients must not see them, so start the history at
         // the compact revision.
-        let query = SliceQuery { from, through, history_from: mvcc.compact_revision(), watchers: &watchers, loaded };
+        let query = SliceQuery { from, through, prev_kv_after: mvcc.compact_revision(), watchers: &watchers, loaded };
         self.read_slice(&query, mvcc)
     }
 

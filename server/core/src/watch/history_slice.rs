@@ -29,7 +29,7 @@ pub(super) struct SliceQuery<'a> {
     pub(super) through: i64,
     /// Only the events above this revision carry a previous version. For earlier events, the previous version is
     /// treated as compacted.
-    pub(super) history_from: i64,
+    pub(super) prev_kv_after: i64,
     /// The watchers. Each matches only from its own next revision on.
     pub(super) watchers: &'a Index,
     /// The values that were loaded for this slice.
@@ -194,7 +194,7 @@ impl SliceReader<'_> {
 
             let form = if watcher.filter.prev_kv { &mut event.with_prev_kv } else { &mut event.plain };
             if matches!(form, Form::Unneeded) && self.hub.has_room(watcher.stream_id) {
-                let with_previous = watcher.filter.prev_kv && revision > self.query.history_from;
+                let with_previous = watcher.filter.prev_kv && revision > self.query.prev_kv_after;
                 *form = self.evicted.encode_event(change, with_previous, self.mvcc, self.query.loaded)?;
                 if let Form::Encoded(bytes) = form {
                     self.encoded_bytes += bytes.len();

@@ -12,7 +12,7 @@ pub mod bodies;
 
 use crate::config::limits::{
     UNFINISHED_BYTES_MAX, UNFINISHED_BYTES_MIN, UNFINISHED_MEMORY_SHARE, UNFINISHED_OVERHEAD_BYTES,
-    UNFINISHED_REQUESTS_MIN, UNFINISHED_SMALL_BYTES, UNFINISHED_STEP_BYTES, UNFINISHED_TIMEOUT, UNFINISHED_YOUNG,
+    UNFINISHED_REQUESTS_MIN, UNFINISHED_SLOW_AFTER, UNFINISHED_SMALL_BYTES, UNFINISHED_STEP_BYTES, UNFINISHED_TIMEOUT,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -183,7 +183,7 @@ impl Inputs {
         while self.bytes > self.bytes_max
             && let Some((&oldest_id, oldest)) = self.waiting.first_key_value()
         {
-            let is_oldest_slow = now >= oldest.began + UNFINISHED_YOUNG;
+            let is_oldest_slow = now >= oldest.began + UNFINISHED_SLOW_AFTER;
             let may_evict_oldest = is_small || is_oldest_slow;
             if oldest_id == id || !may_evict_oldest {
                 self.remove(id);
@@ -227,7 +227,7 @@ mod tests {
     fn a_full_budget_gives_up_the_oldest_input_if_it_is_slow_or_the_new_one_is_small() {
         let began = Instant::now();
         for (bytes, now, left) in
-            [(LARGE, began, [1, 2]), (1, began, [2, 3]), (LARGE, began + UNFINISHED_YOUNG, [2, 3])]
+            [(LARGE, began, [1, 2]), (1, began, [2, 3]), (LARGE, began + UNFINISHED_SLOW_AFTER, [2, 3])]
         {
             let mut inputs = full(began);
             assert_eq!(add(&mut inputs, bytes, now), left.contains(&3));

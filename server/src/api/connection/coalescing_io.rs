@@ -11,7 +11,7 @@
 //! Only the connection's task uses the two handles, so their lock is never contended.
 
 use super::http2::Translator;
-use crate::config::limits::{GATHERED_BYTES_MAX, TRANSLATED_BYTES_MAX};
+use crate::config::limits::{GATHERED_BYTES_MAX, HTTP2_READ_BYTES_MAX};
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::io;
@@ -187,7 +187,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for CoalescingIo<I> {
             }
 
             // The free part of `buffer` serves as scratch space for the client's bytes.
-            let mut received = buffer.take(TRANSLATED_BYTES_MAX);
+            let mut received = buffer.take(HTTP2_READ_BYTES_MAX);
             ready!(Pin::new(&mut shared.io).poll_read(cx, &mut received))?;
             let is_eof = received.filled().is_empty();
             if is_eof {

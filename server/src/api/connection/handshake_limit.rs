@@ -7,7 +7,7 @@
 //! is closed. If any connection could be evicted, many clients that reconnect at once would evict each other, and no
 //! handshake would finish.
 
-use crate::config::limits::{GREETING_YOUNG, GREETINGS_MAX, GREETINGS_PART};
+use crate::config::limits::{GREETING_SLOW_AFTER, GREETINGS_MAX, GREETINGS_SHARE};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -42,7 +42,7 @@ struct Greeting {
 
 impl Greeting {
     fn is_silent_or_slow(&self) -> bool {
-        !self.has_spoken.load(Relaxed) || self.began.elapsed() >= GREETING_YOUNG
+        !self.has_spoken.load(Relaxed) || self.began.elapsed() >= GREETING_SLOW_AFTER
     }
 }
 
@@ -55,7 +55,7 @@ struct Registration<'a> {
 impl Greetings {
     /// Sizes the bound for listeners with `slots` connection slots.
     pub(super) fn for_slots(slots: usize) -> Self {
-        Self { table: Arc::default(), capacity: (slots / GREETINGS_PART).clamp(1, GREETINGS_MAX) }
+        Self { table: Arc::default(), capacity: (slots / GREETINGS_SHARE).clamp(1, GREETINGS_MAX) }
     }
 
     /// Runs `handshake` to its end, unless a newer connection evicts it. `handshake` must set `has_spoken` once the
@@ -124,7 +124,7 @@ mod tests {
         let refused = greetings.run(spoken(), async { Ok(()) }).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::Other, "all have just spoken");
         for one in greetings.table.lock().greetings.values_mut() {
-            one.began -= GREETING_YOUNG;
+            one.began -= GREETING_SLOW_AFTER;
         }
         greetings.run(spoken(), async { Ok(()) }).await.unwrap();
         assert!((&mut open[0]).now_or_never().is_some(), "the oldest goes");

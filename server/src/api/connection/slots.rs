@@ -4,7 +4,7 @@
 //! of each address, and limits them to a share of the slots.
 
 use super::handshake_limit::Greetings;
-use crate::config::limits::{CONNECTIONS_ADDRESS_PART, CONNECTIONS_MAX};
+use crate::config::limits::{CONNECTIONS_ADDRESS_SHARE, CONNECTIONS_MAX};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -65,7 +65,7 @@ impl Slots {
     pub(super) fn count_address(&self, client: Option<SocketAddr>) -> Option<AddressCount> {
         let address = client.and_then(|client| counted_address(client.ip()));
         if let Some(address) = address {
-            let share = (self.capacity / CONNECTIONS_ADDRESS_PART).max(1);
+            let share = (self.capacity / CONNECTIONS_ADDRESS_SHARE).max(1);
             let mut counts = self.counts.lock();
             let count = counts.entry(address).or_default();
             if *count >= share {

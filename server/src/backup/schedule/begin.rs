@@ -26,22 +26,23 @@ impl Leadership<'_> {
         self.begin()
     }
 
-    /// Fails if this member has no key, and the cluster's newest backup is encrypted.
+    /// Fails if the cluster's newest backup is encrypted, but this member has no encryption key.
     fn refuse_plaintext(&self) -> Result<()> {
         if self.cluster.key.is_some() {
             return Ok(());
         }
 
-        for other in Cluster::all(&self.target)? {
-            if !other.is_same(&self.cluster) || other.key.is_none() {
+        // A cluster has one set of backups for each encryption key.
+        for set in Cluster::all(&self.target)? {
+            if !set.is_same(&self.cluster) || set.key.is_none() {
                 continue;
             }
 
-            let encrypted_index = self.newest_index(&other)?;
+            let encrypted_index = self.newest_index(&set)?;
             let plain_index = self.newest_index(&self.cluster)?.unwrap_or(0);
             ensure!(
                 encrypted_index.is_none_or(|index| index < plain_index),
-                "the backups in {other} are encrypted, and this member has no --backup-key-file: restart it with the \
+                "the backups in {set} are encrypted, and this member has no --backup-key-file: restart it with the \
                  key. Backups without a key need a --backup-to of their own"
             );
         }

@@ -39,7 +39,7 @@ pub(super) fn accept(partial: Partial, allows_loss: bool, notes: &mut Vec<String
 }
 
 fn may_hide_change_of_key(loss: &Loss) -> bool {
-    matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..) | Loss::Proof(_))
+    matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..) | Loss::UnverifiedAfter(_))
 }
 
 fn may_hide_change_of_auth(loss: &Loss) -> bool {
@@ -52,7 +52,9 @@ fn describe(loss: &Loss) -> String {
         Loss::Value(revision, key) => format!("missing: revision {revision}, the value of {}", quote(key)),
         Loss::Revisions(range) => format!("missing: {}, with unknown keys", span("revision", "revisions", range)),
         Loss::Deletion(key) => format!("missing: the proof that {} was not deleted before the compaction", quote(key)),
-        Loss::Proof(after) => format!("missing: the proof that the database has all changes after revision {after}"),
+        Loss::UnverifiedAfter(after) => {
+            format!("missing: the proof that the database has all changes after revision {after}")
+        }
         Loss::Metadata(range) => format!("missing: {} of the WAL, apart from changes to keys", entries(range)),
         Loss::Entries(range, after) => {
             format!("missing: {} of the WAL, written after revision {after}", entries(range))

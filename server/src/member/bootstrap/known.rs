@@ -10,7 +10,7 @@
 use super::notes::Note;
 use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, moved};
 use crate::config::Config;
-use crate::limits::{CALLERS_WAIT, SLOW_PEER_WAIT_MAX};
+use crate::limits::{INCOMING_PEER_WAIT, SLOW_PEER_WAIT_MAX};
 use crate::member::peer_info::{ClusterInfo, Known};
 use crate::member::peer_probe::{self, Found, Reply};
 use crate::member::settings;
@@ -22,8 +22,9 @@ use std::collections::BTreeSet;
 use tokio::time::{Instant, sleep};
 
 impl Bootstrap {
-    /// Waits for confirmation that the cluster which this member is about to found does not exist yet. `caller` returns
-    /// a member that has tried to connect to this process, if there is one.
+    /// Waits for confirmation that the cluster which this member is about to found does not exist yet.
+    ///
+    /// `incoming_peer` returns a member that has tried to connect to this process, if there is one.
     ///
     /// Call it before opening a member that has no data, or whose directory contains `Note::Unconfirmed`. The process
     /// must already serve its peer URLs, because the founders of a new cluster all ask each other.
@@ -35,9 +36,9 @@ impl Bootstrap {
         &self,
         config: &Config,
         tls: Option<&Tls>,
-        caller: impl Fn() -> Option<CallingPeer>,
+        incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Result<()> {
-        match self.confirm_new(config, tls, caller).await {
+        match self.confirm_new(config, tls, incoming_peer).await {
             Ok(()) => Note::Unconfirmed.remove(&config.data_dir),
             Err(refusal) if Note::Unconfirmed.is_in(&config.data_dir)? => bail!(
                 "{refusal:#}. Data directory {} and any --wal-dir hold only the flags of a first start that never took \
@@ -63,16 +64,16 @@ impl Bootstrap {
         &self,
         config: &Config,
         tls: Option<&Tls>,
-        caller: impl Fn() -> Option<CallingPeer>,
+        incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Result<()> {
         if self.members.len() == 1 {
             // The flags name no peer to ask, but the cluster may have gained members since it was founded. Such members
             // would keep calling this address, so wait a moment for a call. The default URL or disabled fsyncs suggest
             // a test, which skips the wait.
             if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
-                sleep(CALLERS_WAIT).await;
+                sleep(INCOMING_PEER_WAIT).await;
             }
-            return refuse_if_called(config, caller());
+            return refuse_if_called(config, incoming_peer());
         }
 
         let began = Instant::now();
@@ -82,7 +83,7 @@ impl Bootstrap {
             let confirmations = self.count_confirmations(config, &replies).await?;
 
             // The founders may all be gone, while their cluster lives on in members that were added later.
-            let later_member = caller().filter(|caller| {
+            let later_member = incoming_peer().filter(|caller| {
                 caller.cluster == self.identity.cluster_id && !self.identity.voters.contains(&caller.member.0)
             });
             refuse_if_called(config, later_member)?;

@@ -194,8 +194,8 @@ impl Bootstrap {
 
     /// Asks the members of this cluster and of its predecessors whether this member may take part with `state`.
     ///
-    /// Raft must not have started yet. `caller` returns a member that has tried to connect to this process, if there is
-    /// one. Returns a [`Removal`] if another cluster has replaced this member's cluster.
+    /// Returns a [`Removal`] if another cluster has replaced this member's cluster. Raft must not have started yet.
+    /// `incoming_peer` returns a member that has tried to connect to this process, if there is one.
     ///
     /// # Errors
     ///
@@ -206,7 +206,7 @@ impl Bootstrap {
         tls: Option<&Tls>,
         state: &State,
         own: Position,
-        caller: impl Fn() -> Option<CallingPeer>,
+        incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Result<Option<Removal>> {
         let addresses = Addresses::new(config);
         let mut targets: Vec<_> = self.peers(state).map(|member| (member, addresses.of(member))).collect();
@@ -218,7 +218,7 @@ impl Bootstrap {
         let (peer_replies, mut predecessor_replies, caller_replies) = tokio::join!(
             peer_probe::survey(targets, config, tls),
             self.survey_predecessors(config, tls, state),
-            self.survey_caller(config, tls, state, caller)
+            self.survey_caller(config, tls, state, incoming_peer)
         );
         predecessor_replies.extend(caller_replies);
 
@@ -236,10 +236,9 @@ impl Bootstrap {
         Ok(None)
     }
 
-    /// Returns the other members: all that `state` lists, plus the members from the first start that `state` does not
-    /// know yet.
+    /// Returns all other known members, from `state` and from `self.members`, except for removed ones.
     ///
-    /// A new member needs the latter, because its state lacks members until it has applied the newest entries.
+    /// A member that has just joined needs both sources, because its state is still behind.
     pub fn peers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a pb::Member> {
         let is_known = |id| state.members.contains_key(id) || state.members_removed.contains(id);
         let not_yet_known = self.members.iter().filter(move |member| !is_known(&member.id));

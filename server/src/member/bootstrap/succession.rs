@@ -14,7 +14,7 @@
 use super::{Bootstrap, advice};
 use crate::config::Config;
 use crate::config::urls::Url;
-use crate::limits::{CALLERS_WAIT, FENCE_CALLS_PERIOD};
+use crate::limits::{FENCE_CALLS_PERIOD, INCOMING_PEER_WAIT};
 use crate::member::peer_probe::{self, Census, Found, Reply, listed_urls};
 use crate::peer::Fence;
 use crate::peer::hello::CallingPeer;
@@ -100,7 +100,7 @@ impl Bootstrap {
         config: &Config,
         tls: Option<&Tls>,
         state: &State,
-        caller: impl Fn() -> Option<CallingPeer>,
+        incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Vec<Reply> {
         let Some(old) = state.predecessors.last() else { return Vec::new() };
         let is_lone_and_unproven = state.is_unproven() && state.members.len() == 1;
@@ -108,8 +108,8 @@ impl Bootstrap {
             return Vec::new();
         }
 
-        tokio::time::sleep(CALLERS_WAIT).await;
-        let Some(caller) = caller().filter(|caller| caller.cluster == old.cluster_id) else { return Vec::new() };
+        tokio::time::sleep(INCOMING_PEER_WAIT).await;
+        let Some(caller) = incoming_peer().filter(|caller| caller.cluster == old.cluster_id) else { return Vec::new() };
 
         let member = match old.members.iter().find(|member| member.id == caller.member.0) {
             Some(listed) => listed.clone(),

@@ -17,7 +17,7 @@ use super::peer_probe::{self, Reply};
 use super::{peer_client, settings};
 use crate::config::Config;
 use crate::config::urls::Url;
-use crate::limits::{CALLERS_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX};
+use crate::limits::{INCOMING_PEER_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX};
 use crate::peer::hello::CallingPeer;
 use crate::peer::{Peers, PeersConfig, Timeouts, Transport, peers};
 use crate::storage::disk::RealDisk;
@@ -141,9 +141,9 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
                 }
             }
 
-            // Even if no file or flag names a peer, a running peer would call this member within `CALLERS_WAIT`. So
-            // wait that long before giving up.
-            ensure!(!peers.is_empty() || began.elapsed() < CALLERS_WAIT, "it knows no other member");
+            // Even if no file or flag names a peer, a running peer would call this member within `INCOMING_PEER_WAIT`.
+            // So wait that long before giving up.
+            ensure!(!peers.is_empty() || began.elapsed() < INCOMING_PEER_WAIT, "it knows no other member");
             ensure!(
                 began.elapsed() < patience,
                 "they have no healthy majority ({}). If they can have one, start them and then this member, which \

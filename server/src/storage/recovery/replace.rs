@@ -7,7 +7,7 @@ use super::identity::{self, Identity};
 use super::locks::{Locks, lock_data_dir, lock_wal_dir};
 use super::salvage::read_checkpoint;
 use super::{Settings, folder, founders, wal_pair};
-use crate::storage::disk::{RealDisk, unless_lost};
+use crate::storage::disk::{RealDisk, is_lost};
 use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
 use anyhow::{Context, Result};
 use mechi_core::disk::own_files::{self, Folder};
@@ -75,7 +75,8 @@ fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
     let (manifests, _) = match snapshot::list(disk, SNAP_DIR) {
         Ok(listed) => listed,
         // A lost folder counts as empty.
-        Err(Fatal::Io { context, source }) => unless_lost(Err(source)).context(context)?.unwrap_or_default(),
+        Err(Fatal::Io { source, .. }) if is_lost(&source) => Default::default(),
+        Err(Fatal::Io { context, source }) => return Err(source).context(context),
         Err(error) => return Err(error.into()),
     };
 

@@ -4,7 +4,7 @@ use super::lock::{SESSION_TTL, execute, hold, interrupted, leave, wait_for_turn}
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
-use crate::recipes::Place;
+use crate::recipes::Candidate;
 use crate::session::Session;
 use mechi_client::pb::RangeResponse;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
@@ -37,20 +37,20 @@ async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line:
     let interruption = interrupted()?;
     tokio::pin!(interruption);
 
-    let mut place = session
-        .ask_or_exit(Place::take(session.client_without_timeout(), name, SESSION_TTL, proposal.to_vec()))
+    let mut candidate = session
+        .ask_or_exit(Candidate::enqueue(session.client_without_timeout(), name, SESSION_TTL, proposal.to_vec()))
         .await?;
-    wait_for_turn(session, &mut place, &mut interruption, SESSION_EXPIRED).await?;
+    wait_for_turn(session, &mut candidate, &mut interruption, SESSION_EXPIRED).await?;
 
     if !command_line.is_empty() {
-        let outcome = execute(&place, "ELECT", command_line).await;
-        leave(session, &place).await?;
+        let outcome = execute(&candidate, "ELECT", command_line).await;
+        leave(session, &candidate).await?;
         return outcome;
     }
 
-    let own = session.ask_or_exit(place.read()).await?;
+    let own = session.ask_or_exit(candidate.read()).await?;
     session.print(&Reply::Get(own))?;
-    hold(session, &mut place, interruption, SESSION_EXPIRED).await
+    hold(session, &mut candidate, interruption, SESSION_EXPIRED).await
 }
 
 async fn observe(session: &Session, name: &[u8]) -> Result<(), Exit> {

@@ -4,7 +4,7 @@ use super::execute::{command, ended, not_started};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
-use crate::recipes::{Place, WaitError};
+use crate::recipes::{Candidate, WaitError};
 use crate::session::Session;
 use mechi_client::Error;
 use std::ffi::OsString;
@@ -27,37 +27,38 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let interruption = interrupted()?;
     tokio::pin!(interruption);
 
-    let mut place = session.ask_or_exit(Place::take(session.client_without_timeout(), name, ttl, "")).await?;
-    wait_for_turn(&session, &mut place, &mut interruption, "mutex: session is expired").await?;
+    let mut candidate =
+        session.ask_or_exit(Candidate::enqueue(session.client_without_timeout(), name, ttl, "")).await?;
+    wait_for_turn(&session, &mut candidate, &mut interruption, "mutex: session is expired").await?;
 
     if !command_line.is_empty() {
-        let outcome = execute(&place, "LOCK", command_line).await;
-        leave(&session, &place).await?;
+        let outcome = execute(&candidate, "LOCK", command_line).await;
+        leave(&session, &candidate).await?;
         return outcome;
     }
 
-    let own = session.ask_or_exit(place.read()).await?;
+    let own = session.ask_or_exit(candidate.read()).await?;
     if own.kvs.is_empty() {
         return Err(Exit::new(ERROR, "lock lost on init"));
     }
     session.print(&Reply::Get(own))?;
-    hold(&session, &mut place, interruption, "session expired").await
+    hold(&session, &mut candidate, interruption, "session expired").await
 }
 
-/// Waits until our key, `place`, is the first in the queue of candidates. If interrupted, leaves the queue and fails.
+/// Waits until `candidate` is the first in the queue. If interrupted, leaves the queue and fails.
 pub(super) async fn wait_for_turn(
     session: &Session,
-    place: &mut Place,
+    candidate: &mut Candidate,
     interruption: impl Future<Output = ()>,
     expiry_message: &str,
 ) -> Result<(), Exit> {
     tokio::select! {
         biased;
         () = interruption => {
-            leave(session, place).await?;
+            leave(session, candidate).await?;
             Err(Exit::new(ERROR, "context canceled"))
         }
-        outcome = place.wait() => outcome.map_err(|error| match error {
+        outcome = candidate.wait() => outcome.map_err(|error| match error {
             WaitError::Call(error) => failed(session, &error),
             WaitError::KeyDeleted => Exit::new(ERROR, expiry_message),
         }),
@@ -67,19 +68,19 @@ pub(super) async fn wait_for_turn(
 /// Holds the lock or the leadership until interrupted, and then releases it. Fails if the lease is lost first.
 pub(super) async fn hold(
     session: &Session,
-    place: &mut Place,
+    candidate: &mut Candidate,
     interruption: impl Future<Output = ()>,
     expiry_message: &str,
 ) -> Result<(), Exit> {
     tokio::select! {
         biased;
-        () = interruption => leave(session, place).await,
-        _ = place.lease.lost() => Err(Exit::new(ERROR, expiry_message)),
+        () = interruption => leave(session, candidate).await,
+        _ = candidate.lease.lost() => Err(Exit::new(ERROR, expiry_message)),
     }
 }
 
-pub(super) async fn leave(session: &Session, place: &Place) -> Result<(), Exit> {
-    place.leave().await.map_err(|error| failed(session, &error))
+pub(super) async fn leave(session: &Session, candidate: &Candidate) -> Result<(), Exit> {
+    candidate.leave().await.map_err(|error| failed(session, &error))
 }
 
 fn failed(session: &Session, error: &Error) -> Exit {
@@ -102,13 +103,13 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
 
 /// Runs a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the lock
 /// or the leadership, which the program can use as a fencing token.
-pub(super) async fn execute(place: &Place, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
+pub(super) async fn execute(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);
 
     let variables = [
-        (format!("ETCD_{kind}_KEY"), OsString::from_vec(place.key.clone())),
-        (format!("ETCD_{kind}_REV"), place.held_at.to_string().into()),
+        (format!("ETCD_{kind}_KEY"), OsString::from_vec(candidate.key.clone())),
+        (format!("ETCD_{kind}_REV"), candidate.held_at.to_string().into()),
     ];
     for (name, value) in variables {
         // As with etcdctl, existing variables of these names have priority.

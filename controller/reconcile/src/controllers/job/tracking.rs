@@ -50,7 +50,7 @@ pub(in crate::controllers) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> b
     job.meta().is_some_and(|meta| meta.uid != owner.uid)
 }
 
-/// Deletes a pod so that it does not count as a failure. Returns whether the deletion was added to the step.
+/// Deletes a pod without counting it as a failure. Returns whether the deletion was added to the step.
 pub(super) fn dismiss(step: &mut Step<'_>, pod: &Pod) -> bool {
     let key = pod.key();
     let Some(mut stored) = step.cache.any(&key).and_then(|pod| pod.to_stored(&key)) else { return false };

@@ -40,7 +40,8 @@ impl Draft {
         Self { meta, selection, losses }
     }
 
-    /// Drops the compacted records from the revision ranges in which the selection is in doubt.
+    /// Drops the compacted records within `selection.doubts`, the revision ranges where we cannot tell which records
+    /// belong to the base.
     ///
     /// Among a key's records up to the compact revision, only the newest can have survived. If no later record of the
     /// key is known, the key may even have been deleted: the compaction would have removed the tombstone, too.
@@ -85,7 +86,7 @@ impl Draft {
         let base_revision = self.meta.revision;
         let newer = copies.revisions_between(Revision::new(base_revision, u32::MAX), Revision::new(i64::MAX, 0));
         let Some(last_revision) = newer.last().map(|last| last.main) else { return Ok(()) };
-        self.losses.push(Loss::Proof(base_revision));
+        self.losses.push(Loss::UnverifiedAfter(base_revision));
 
         // The records contain only the changes to keys. All other changes up to the anchor must be replayed.
         let anchor = anchor::find(&newer, copies, log, self.meta.applied_index)?;

@@ -14,7 +14,7 @@ pub enum Loss {
     /// This key is kept, but may have been deleted before the last compaction.
     Deletion(Vec<u8>),
     /// The changes after this revision may be incomplete. They come from records that no tally covers.
-    Proof(i64),
+    UnverifiedAfter(i64),
     /// These entries are lost. Their changes to keys may be in the database, but their changes to leases, users and
     /// members are missing.
     Metadata(RangeInclusive<Index>),

@@ -2,7 +2,7 @@
 
 use crate::api::connection::Limits;
 use crate::api::grpc;
-use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_MEMORY_SHARE};
+use crate::config::limits::{GATEWAY_MEMORY_SHARE, GATEWAY_RESPONSE_BYTES_MAX};
 use crate::config::{Allowed, Config};
 use mechi_core::limits::GRPC_OVERHEAD_BYTES;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl Gateway {
     pub(super) fn new(grpc: grpc::Service, config: &Config) -> Self {
         // JSON may be twice as long as protobuf, because of base64 and the names of fields.
         let request_bytes_max = config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES).saturating_mul(2);
-        let response_bytes_max = (config.memory_limit / GATEWAY_MEMORY_SHARE).min(GATEWAY_ANSWER_BYTES_MAX) as usize;
+        let response_bytes_max = (config.memory_limit / GATEWAY_MEMORY_SHARE).min(GATEWAY_RESPONSE_BYTES_MAX) as usize;
 
         Self {
             grpc,

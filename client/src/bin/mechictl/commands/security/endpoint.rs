@@ -2,7 +2,7 @@
 
 use super::probe::{self, Secure};
 use super::report::Finding;
-use crate::limits::CERTIFICATE_TIME_LEFT;
+use crate::limits::CERTIFICATE_TIME_LEFT_MIN;
 use crate::log;
 use crate::session::etcdctl_message;
 use mechi_client::pb::Member;
@@ -301,7 +301,7 @@ pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
 
     if until < now {
         Finding::fail(target, check, format!("it has expired on {date}"), FIX)
-    } else if until < now + CERTIFICATE_TIME_LEFT {
+    } else if until < now + CERTIFICATE_TIME_LEFT_MIN {
         Finding::warn(target, check, format!("it is valid only until {date}"), FIX)
     } else {
         Finding::pass(target, check, format!("it is valid until {date}"))

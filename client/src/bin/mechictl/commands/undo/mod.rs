@@ -26,7 +26,7 @@ use super::history;
 use super::history::origin::{self, Origin};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, INCOMPLETE, INTERRUPTED, bad_args};
-use crate::limits::{LINE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX};
+use crate::limits::{LINE_BYTES_MAX, UNDO_MESSAGE_BYTES_MAX};
 use crate::output::complain;
 use crate::printers::Format;
 use crate::session::{Session, etcdctl_message};
@@ -73,8 +73,8 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     // Raise the client's limits on message sizes, so that only the server's limit restricts the values that we can
     // restore.
     let mut config = session.client.config().clone();
-    config.send_bytes_max = UNDO_RESPONSE_BYTES_MAX;
-    config.receive_bytes_max = UNDO_RESPONSE_BYTES_MAX;
+    config.send_bytes_max = UNDO_MESSAGE_BYTES_MAX;
+    config.receive_bytes_max = UNDO_MESSAGE_BYTES_MAX;
     session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, etcdctl_message(&error)))?;
 
     let mut report = Report::new(is_json, is_dry_run);
