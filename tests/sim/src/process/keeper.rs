@@ -34,9 +34,8 @@ pub(super) struct KeeperHistory {
     full_until_ms: u64,
     /// The applied index at the last step.
     applied: Index,
-    /// The number of revisions in the index when the last sweep was complete. If it is 0, the next step sets a new
-    /// baseline.
-    baseline_revisions: u64,
+    /// The number of revisions in the index after the first step of the sweep in progress.
+    baseline_revisions: Option<u64>,
 }
 
 impl Process {
@@ -51,7 +50,7 @@ impl Process {
         // baseline.
         let starvation_threshold = Duration::from_micros(4 * self.options.election_us());
         if Duration::from_millis(now.0) > self.keeper_history.time + starvation_threshold {
-            self.keeper_history.baseline_revisions = 0;
+            self.keeper_history.baseline_revisions = None;
         }
 
         let step = self.with_keeper(now, |keeper, host| keeper.step(host, Awaited::default()))?;
@@ -82,12 +81,14 @@ impl Process {
     fn check_sweep(&mut self, step: &Step) -> Checked {
         let revisions = self.state.mvcc.tally().records;
         let is_swept = step.is_swept || self.state.mvcc.unreclaimed_bytes() == 0;
-        let baseline = &mut self.keeper_history.baseline_revisions;
-        if is_swept || *baseline == 0 {
-            *baseline = revisions;
+        if is_swept {
+            self.keeper_history.baseline_revisions = None;
+            return Ok(());
         }
 
-        if revisions > *baseline + SWEEP_SLACK {
+        // Growth before the sweep's first step does not count, such as a mass delete right before the compaction.
+        let baseline = *self.keeper_history.baseline_revisions.get_or_insert(revisions);
+        if revisions > baseline + SWEEP_SLACK {
             let id = self.id;
             return Err(format!("V6: the sweep of {id} lags: the index grew from {baseline} to {revisions} revisions"));
         }
