@@ -32,7 +32,8 @@
 //!
 //! | to | use |
 //! | --- | --- |
-//! | read, write, delete | [`Client::get`], [`put`](Client::put), [`delete`](Client::delete), and with options [`Get`], [`Put`], [`Delete`] |
+//! | read, write, delete | [`Client::get`], [`put`](Client::put), [`delete`](Client::delete) |
+//! | the same with options | [`Client::get_with`] takes a [`Get`], `put_with` a [`Put`], `delete_with` a [`Delete`] |
 //! | write several keys atomically, or under conditions | [`Client::txn`] with [`Txn`] and [`Compare`] |
 //! | list many keys at one revision | [`Client::get_pages`], [`get_stream`](Client::get_stream) |
 //! | watch changes | [`Client::watch`] with [`WatchOptions`], [`Watch`] |

@@ -83,6 +83,11 @@
 //! again, or passes the key to [`Queue::failed`](queue::Queue::failed). With several replicas it also takes part in an
 //! [election](elect), and fences its transactions.
 //!
+//! To retry in time, wait for the watch only until [`Queue::next_due_ms`](queue::Queue::next_due_ms).
+//!
+//! A watch does not notice that its cluster was replaced, unless its revision is compacted there. So restart your
+//! controller after you have replaced the cluster with a new one.
+//!
 //! # Where to look
 //!
 //! | job | modules |

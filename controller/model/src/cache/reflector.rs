@@ -6,7 +6,7 @@
 //! ```text
 //!   List ──page──▶ List ──last page──▶ Watch ──events──▶ Watch
 //!    ▲  compacted: twice the page size   │ broken stream: Watch from the next revision
-//!    └──────────── compacted, or another cluster ────────┘
+//!    └──────────── compacted ────────────┘
 //! ```
 //!
 //! # Invariants

@@ -180,6 +180,8 @@ impl<K: Kv> Api<K> {
 
     /// Creates an object, and returns it as it is stored.
     ///
+    /// Create its namespace first: a new store has none, not even `default`.
+    ///
     /// # Errors
     ///
     /// Fails if the object is invalid or exists already, if its namespace or an owner does not exist, or if its
