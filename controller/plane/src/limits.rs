@@ -161,6 +161,9 @@ pub(crate) const CONFIRM_RUNS: u32 = 3;
 /// Rounds after which a failure that is still unclear counts as flaky or unconfirmed.
 pub(crate) const CONFIRM_ROUNDS_MAX: u32 = 4;
 
+/// Failures with one symptom that are rerun while its cause stays unclear. Further ones are only saved.
+pub(crate) const INVESTIGATIONS_MAX: usize = 3;
+
 /// A fault is blamed if chance would explain the failures of its reruns with at most this probability.
 pub(crate) const CHANCE_MAX: f64 = 0.02;
 

@@ -82,7 +82,7 @@ sys.exit(409 in seen)
 
 @pytest.mark.parametrize(
     ("fault", "nth", "code", "text"),
-    [("refuse-503", 1, 0, "not repeated on"), ("refuse-503", 9, 3, "undecided"), ("dead-node", 1, 1, "cannot inject")],
+    [("refuse-503", 1, 0, "not repeated on"), ("refuse-503", 9, 3, "undecided"), ("dead-node", 1, 3, "cannot inject")],
 )
 def test_a_correct_program_is_cleared_only_if_it_got_the_fault(
     cluster: Cluster, tmp_path: Path, fault: str, nth: int, code: int, text: str
@@ -98,13 +98,13 @@ def test_nothing_runs_without_consent_or_on_a_kubeconfig_that_was_not_named(clus
     options = {"cwd": tmp_path, "env": variables, "capture_output": True, "text": True, "timeout": WAIT_SECONDS}
     keyboard, terminal = os.openpty()
     os.write(keyboard, b"no\nyes\n")
-    for place, stdin, code, text in [
-        (["--confirm-on=missing", "--yes"], subprocess.DEVNULL, 1, "there is no such file"),
-        (on(cluster)[:1], subprocess.DEVNULL, 1, "add --yes"),
-        (on(cluster)[:1], terminal, 1, "nothing was sent"),
-        (on(cluster)[:1], terminal, 3, f"write to the cluster at https://127.0.0.1:{cluster.port}"),
+    for place, stdin, has_run, text in [
+        (["--confirm-on=missing", "--yes"], subprocess.DEVNULL, False, "there is no such file"),
+        (on(cluster)[:1], subprocess.DEVNULL, False, "add --yes"),
+        (on(cluster)[:1], terminal, False, "nothing was sent"),
+        (on(cluster)[:1], terminal, True, f"write to the cluster at https://127.0.0.1:{cluster.port}"),
     ]:
-        assert_says(subprocess.run([CONTROL, *flags, *place, "--", "touch", "ran"], stdin=stdin, **options), code, text)
-        assert (tmp_path / "ran").exists() == (code == 3)
+        assert_says(subprocess.run([CONTROL, *flags, *place, "--", "touch", "ran"], stdin=stdin, **options), 3, text)
+        assert (tmp_path / "ran").exists() == has_run
     os.close(keyboard)
     os.close(terminal)

@@ -2,7 +2,7 @@
 //!
 //! Runs without faults show what the program does, and which objects it leaves. A search then runs the command again
 //! and again with faults. A run goes wrong if its command fails, its operator exits, or its final objects differ for
-//! good. Reruns tell whether the fault is to blame, but they never turn such a run into a pass.
+//! good. Reruns tell whether the fault is to blame, but reruns that pass never clear such a run.
 //!
 //! | job | modules |
 //! | --- | --- |
@@ -33,7 +33,7 @@ pub use flags::Test;
 use anyhow::{Result, ensure};
 use pool::Pool;
 use report::{junit, replay_file};
-use run::{Job, Mode, in_cluster, worker};
+use run::{Job, Mode, Verdict, in_cluster, worker};
 use tokio::sync::watch;
 
 impl Test {
@@ -42,6 +42,18 @@ impl Test {
         if let Some(folder) = worker::own_folder() {
             return worker::work(self, &folder, stop).await.map(|()| 0);
         }
+
+        match self.dispatch(stop).await {
+            // An error exits with 1, which a script would take for a confirmation.
+            Err(error) if self.confirm_on.is_some() => {
+                text::announce(&format!("undecided: {error:#}"));
+                Ok(Verdict::Suspicious.exit_code())
+            }
+            result => result,
+        }
+    }
+
+    async fn dispatch(&self, stop: watch::Receiver<bool>) -> Result<u8> {
         self.check().await?;
 
         let pool = Pool::new(self, stop.clone());

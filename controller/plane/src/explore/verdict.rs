@@ -39,7 +39,10 @@ pub(crate) async fn investigate(pool: &Pool<'_>, run: &Run) -> Result<Finding> {
     }
 
     let plan = Plan::Listed(run.plan());
+    pool.progress.borrow_mut().investigations += 1;
     let (retry, with) = tokio::join!(late_retry(pool, run, &plan), rerun(pool, &plan));
+    pool.progress.borrow_mut().investigations -= 1;
+
     let with = with?;
     let without = pool.clean();
     let cause = match (judge(with, without), retry?) {

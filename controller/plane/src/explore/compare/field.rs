@@ -1,6 +1,6 @@
 //! What the runs without faults demand of one field of an object.
 
-use super::state::{Fields, SEPARATOR};
+use super::state::{Fields, SEPARATOR, are_equivalent};
 use std::collections::BTreeSet;
 
 /// How a field varies between the runs without faults.
@@ -25,10 +25,7 @@ pub(super) struct Field<'a> {
 impl<'a> Field<'a> {
     /// Whether a run may end with these values. An absent field has none.
     pub(super) fn allows(&self, found: &[String]) -> bool {
-        if self.samples().any(|values| values == found) {
-            return true;
-        }
-        if self.is_random_key() {
+        if self.samples().any(|values| are_equivalent(values, found)) || self.is_random_key() {
             return true;
         }
 
@@ -45,7 +42,7 @@ impl<'a> Field<'a> {
         let distinct: BTreeSet<&[String]> = self.samples().collect();
         let mut varying = self.samples().flatten().filter(|value| !self.is_in_all(value));
 
-        if distinct.len() <= 1 {
+        if self.samples().all(|values| are_equivalent(values, self.example())) {
             Variation::Constant
         } else if self.is_random_key() {
             Variation::Random

@@ -17,13 +17,17 @@ pub(super) const SEPARATOR: char = '\t';
 /// Begins the hash that stands for a secret or very large value. No report shows the hash.
 pub(super) const HIDDEN: &str = "(hidden)";
 
+/// Stands between a number and the object that has this number as its resource version.
+const VERSION_OF: &str = " = resourceVersion of ";
+
 /// Fields whose value counts writes, or is the cluster's free choice. Only their presence is compared, at any depth.
-const ARBITRARY_FIELDS: [&str; 7] = [
+const ARBITRARY_FIELDS: [&str; 8] = [
     "deployment.kubernetes.io/revision",
     "deprecated.daemonset.template.generation",
     "healthCheckNodePort",
     "nodeName",
     "nodePort",
+    "pod-template-generation",
     "resourceVersion",
     "volume.kubernetes.io/selected-node",
 ];
@@ -71,6 +75,18 @@ impl State {
         objects.sort();
         Self { objects }
     }
+}
+
+/// Whether the values of a field in two runs mean the same.
+///
+/// A number may be a copy of an object's resource version, or equal it by chance. Either reading is accepted.
+pub(super) fn are_equivalent(first: &[String], second: &[String]) -> bool {
+    let is_equivalent = |(left, right): (&String, &String)| {
+        let (left_text, left_source) = left.split_once(VERSION_OF).unwrap_or((left, ""));
+        let (right_text, right_source) = right.split_once(VERSION_OF).unwrap_or((right, ""));
+        left_text == right_text || (!left_source.is_empty() && left_source == right_source)
+    };
+    first == second || (first.len() == second.len() && first.iter().zip(second).all(is_equivalent))
 }
 
 /// Whether an object only records the way to this state, or is the cluster's copy of other objects.
@@ -156,6 +172,8 @@ fn hidden(value: &Value) -> Value {
 #[derive(Default)]
 struct Aliases {
     by_text: HashMap<String, String>,
+    /// The name of an object by its resource version.
+    by_version: HashMap<String, String>,
 }
 
 impl Aliases {
@@ -175,6 +193,9 @@ impl Aliases {
         // The alias may become part of a name, where `--ignore` allows no space.
         let name = without_uuids(self.get(object.name()));
         self.insert(object.text("metadata.uid"), format!("(uid:{name})"));
+        if let Some(version) = object.at("metadata.resourceVersion").as_str() {
+            self.by_version.insert(version.to_owned(), name);
+        }
     }
 
     fn get<'a>(&'a self, text: &'a str) -> &'a str {
@@ -260,7 +281,14 @@ impl Flattener<'_> {
             ("status", "observedGeneration") => "(stale)".to_owned(),
             ("status", "generation") => "(any value)".to_owned(),
             _ if is_arbitrary => "(any value)".to_owned(),
-            _ => scalar.as_str().map_or_else(|| scalar.to_string(), |text| self.aliases.apply(text)),
+            _ => scalar.as_str().map_or_else(|| scalar.to_string(), |text| self.meaning_of_text(key, text)),
+        }
+    }
+
+    fn meaning_of_text(&self, key: &str, text: &str) -> String {
+        match self.aliases.by_version.get(text) {
+            Some(name) if key.to_lowercase().contains("version") => format!("{text}{VERSION_OF}{name}"),
+            _ => self.aliases.apply(text),
         }
     }
 

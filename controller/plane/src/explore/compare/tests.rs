@@ -129,3 +129,13 @@ fn random_names_without_a_pattern_are_counted_by_their_resource() {
     assert_eq!(told(&samples, &[], &run("x4-y4-z4")), [""; 0]);
     assert_eq!(told(&samples, &[], &state(&[])), ["missing: configmaps/*/*"]);
 }
+
+#[test]
+fn a_copied_resource_version_must_be_that_of_the_same_object() {
+    let run = |current: &str, copied: &str| {
+        let source = ("secrets", "s", json!({"metadata": {"resourceVersion": current}}));
+        state(&[source, map("copy", json!({"from-version": copied, "app-version": "30"}))])
+    };
+    assert_eq!(told(&[run("30", "30")], &[], &run("31", "31")), [""; 0]);
+    assert_eq!(told(&[run("30", "30")], &[], &run("31", "29")).len(), 1);
+}

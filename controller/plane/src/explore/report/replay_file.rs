@@ -61,6 +61,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Fault>> {
 }
 
 fn parse(line: &str) -> Result<Fault> {
+    ensure!(!line.starts_with("== "), "this is a finding's log; its faults are in the .jsonl file beside it");
     let fault: Fault = serde_json::from_str(line)?;
     ensure!(fault.nth > 0, "nth counts from 1");
     Ok(fault)

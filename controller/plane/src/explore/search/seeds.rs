@@ -17,6 +17,7 @@ use mechi_apiserver::faults::{Fault, Plan};
 use mechi_text::quote::shell_word;
 use std::cell::Cell;
 use std::path::Path;
+use std::time::Duration;
 
 const FLAKY: &str = "the command is flaky: it also failed in a run without faults, so no seed is to blame";
 
@@ -69,7 +70,7 @@ async fn run_clean(pool: &Pool<'_>) -> Result<u8> {
 async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
     let first = u64::from(pool.test.seed.unwrap_or(1));
     let count = pool.test.seeds.unwrap_or(1) as usize;
-    pool.progress.replace(Progress::new("seeds", count));
+    pool.progress.replace(Progress::new("seeds", count).within(Duration::MAX));
 
     // A seed that goes wrong lowers this, and no higher one starts.
     let last = &Cell::new(u64::MAX);

@@ -75,6 +75,9 @@ impl Score {
         announce(&self.coverage.describe(ending.reason, why_missed(pool.test)));
         let others = self.findings - self.bugs + self.suspicions;
         announce(&format!("bugs: {}; other findings: {others}; report: {}", self.bugs, ending.junit.display()));
+        if self.bugs > 0 && !pool.test.envtest && pool.test.exec.is_none() {
+            announce("to repeat a finding on real Kubernetes, add --confirm-on KUBECONFIG to its replay");
+        }
 
         let verdict = self.cases.iter().map(Case::verdict).max().unwrap_or(Verdict::Failed);
         announce(match verdict {

@@ -15,7 +15,7 @@ use crate::explore::report::{self, evidence, replay_file};
 use crate::explore::run::{Run, Verdict};
 use crate::explore::text::{announce, printable};
 use crate::explore::verdict::{Cause, Finding, investigate};
-use crate::limits::{EXPLORE_TIME, TRIALS_MAX};
+use crate::limits::{EXPLORE_TIME, INVESTIGATIONS_MAX, TRIALS_MAX};
 use crate::log;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt as _;
@@ -30,6 +30,9 @@ use tokio::sync::{Mutex, SemaphorePermit};
 
 const ENVTEST_HINT: &str =
     "  If one of the suite's own requests has failed with this fault, the controller is not to blame.\n";
+
+/// Later runs without faults can show the same difference. The summary then names its place.
+const EXPLAINED: &str = "differs only where runs without faults do, too";
 
 /// Returns the exit code.
 pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
@@ -83,7 +86,7 @@ fn announce_size(clean: &Run, faults: usize, slots: usize) {
         "a run takes {:.1} s; reads: {}; writes: {}; watch events: {}; faults to try: {faults}, {slots} at a time",
         clean.duration.as_secs_f64(),
         count(StepClass::Read),
-        count(StepClass::Write),
+        count(StepClass::Write) + clean.exempt_writes.values().sum::<usize>(),
         count(StepClass::Event),
     ));
 }
@@ -104,11 +107,13 @@ struct Search<'a> {
     precedents: RefCell<BTreeMap<String, Rc<Mutex<Option<Precedent>>>>>,
 }
 
-/// A finding that needs no second investigation.
+/// The latest finding with a symptom.
 struct Precedent {
     /// Such as "finding 2".
     label: String,
     verdict: Verdict,
+    /// Another fault may provoke a rare failure more reliably, so an unclear finding allows a few more.
+    investigations_left: usize,
 }
 
 impl Search<'_> {
@@ -201,7 +206,12 @@ impl Search<'_> {
 
         let turn = self.precedents.borrow_mut().entry(evidence::symptom(run, &differences)).or_default().clone();
         let mut precedent = turn.lock().await;
-        if let Some(Precedent { label, verdict }) = &*precedent {
+        if self.pool.verdict(run) == Verdict::Passed {
+            return Ok(report_briefly(Verdict::Passed, EXPLAINED));
+        }
+        if let Some(Precedent { label, verdict, investigations_left }) = &*precedent
+            && (*investigations_left == 0 || self.time_left().is_zero())
+        {
             return Ok(report_briefly(*verdict, &format!("fails like {label}")));
         }
 
@@ -209,6 +219,9 @@ impl Search<'_> {
             announce(&format!("a run has failed with {name}; rerunning it with and without"));
         }
         let finding = investigate(self.pool, run).await?;
+        if self.pool.verdict(run) == Verdict::Passed {
+            return Ok(report_briefly(Verdict::Passed, EXPLAINED));
+        }
         if self.pool.has_ended() {
             return Ok(report_briefly(run.verdict(&differences), "fails, and was not rerun"));
         }
@@ -218,11 +231,14 @@ impl Search<'_> {
         announce(&format!("{label}: {}", finding.headline));
         log::print(&text);
 
-        // Another fault may provoke a rare failure more reliably, so that gets reruns of its own.
-        if !matches!(finding.cause, Cause::Flaky | Cause::Unconfirmed) {
+        let investigations_left = if matches!(finding.cause, Cause::Flaky | Cause::Unconfirmed) {
+            precedent.as_ref().map_or(INVESTIGATIONS_MAX, |earlier| earlier.investigations_left) - 1
+        } else {
             self.pool.learn_lasting(&differences);
-            *precedent = Some(Precedent { label, verdict: finding.verdict });
-        }
+            0
+        };
+        *precedent = Some(Precedent { label, verdict: finding.verdict, investigations_left });
+
         if finding.cause == Cause::Bug && self.pool.test.fail_fast {
             self.pool.cancel();
         }
