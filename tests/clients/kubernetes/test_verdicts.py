@@ -75,6 +75,14 @@ if api("GET", MAPS + "/order").ok: api("POST", SECRETS, named("for-" + order["me
     ]
 
 
+def test_a_copied_resource_version_is_no_difference(tmp_path: Path) -> None:
+    operator = """
+while not (put := api("PUT", MAPS + "/order", api("GET", MAPS + "/order").json() | {"data": {"a": "1"}})).ok: pass
+api("POST", MAPS, named("copy", data={"from-version": put.json()["metadata"]["resourceVersion"]}))
+"""
+    assert_says(search(tmp_path, operator, "--faults=conflict --patience=0s --runs=1"), 0, "verdict: passed")
+
+
 def test_a_search_in_which_no_write_got_a_fault_fails(tmp_path: Path) -> None:
     run = search(tmp_path, 'api("POST", SECRETS, named("a"))\n', "--faults=delay,conflict")
     assert_says(run, 1, "too little was tested", "0 of 1 writes got a fault\n  1 got none (no kind in --faults fits)")

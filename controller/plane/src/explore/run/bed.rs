@@ -4,8 +4,10 @@ use crate::explore::compare::State;
 use anyhow::{Context as _, Result};
 use mechi_apiserver::faults::{Faults, Proxy};
 use mechi_apiserver::{ApiServer, Credentials};
+use mechi_model::json::Json;
 use mechi_model::keys::{ROOT, prefix_end};
 use mechi_model::kv::{Kv as _, Local, Range, Revision};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -93,8 +95,9 @@ impl Bed {
 
         let mut objects = BTreeMap::new();
         for item in page.items {
-            // The keys for coordination hold no JSON.
-            if let Ok(object) = serde_json::from_slice(&item.value) {
+            // The keys for coordination hold no objects.
+            if let Ok(mut object @ Value::Object(_)) = serde_json::from_slice(&item.value) {
+                object.set("metadata.resourceVersion", item.modified.to_string());
                 objects.insert(String::from_utf8_lossy(&item.key).into_owned(), object);
             }
         }
