@@ -212,7 +212,7 @@ pub fn update(
     if subresource != "status" {
         prepare(resource.builtin_kind(), new, Some(&old.object));
     }
-    if old.object.has("metadata.generation") && desired_state(resource, new).ne(desired_state(resource, &old.object)) {
+    if old.object.has("metadata.generation") && is_new_generation(resource, subresource, &old.object, new) {
         new.set("metadata.generation", old.object.int("metadata.generation") + 1);
     }
 
@@ -246,9 +246,21 @@ fn node_of_pod<'a>(resource: &Resource, object: &'a Value) -> Option<&'a str> {
 fn has_generation(resource: &Resource) -> bool {
     match &*resource.group {
         "" => matches!(&*resource.kind, "Pod" | "PodTemplate" | "ReplicationController"),
+        "apps" => &*resource.kind != "ControllerRevision",
         RBAC | "coordination.k8s.io" | "events.k8s.io" | "storage.k8s.io" | "certificates.k8s.io" => false,
         _ => true,
     }
+}
+
+fn is_new_generation(resource: &Resource, subresource: &str, old: &Value, new: &Value) -> bool {
+    const ANNOTATIONS: &str = "metadata.annotations";
+
+    // A Deployment's controller acts on the annotations, too: it copies them to the newest ReplicaSet.
+    let counts_annotations = resource.builtin_kind() == "Deployment" && subresource != "status";
+    if counts_annotations && new.entries(ANNOTATIONS).ne(old.entries(ANNOTATIONS)) {
+        return true;
+    }
+    desired_state(resource, new).ne(desired_state(resource, old))
 }
 
 /// The fields whose change makes a new generation. The status is among them unless it is a subresource.

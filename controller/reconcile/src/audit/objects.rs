@@ -4,7 +4,8 @@
 //! - S1: a pod is created without a node, and never leaves the node that it is bound to.
 //! - S4: an object is created in an active namespace, and not for a terminating CRD.
 //! - S7: an object with finalizers goes only after a deletion, and a deletion is never taken back.
-//! - S8: `generation` rises exactly with the spec. `observedGeneration` never falls, and never exceeds it.
+//! - S8: `generation` rises with the spec, and otherwise only with a Deployment's annotations. `observedGeneration`
+//!   never falls, and never exceeds it.
 //! - S14: a namespace or a CRD is removed only after all its objects.
 
 use super::violations::{Violations, created_object, earlier_state};
@@ -113,7 +114,10 @@ pub(super) fn check_generation(change: &Change, violations: &mut Violations) {
     let Some(is_spec_changed) = is_spec_changed(old, new) else { return };
     let generation = new_meta.generation;
 
-    if is_spec_changed != (generation > old_meta.generation) {
+    let has_risen = generation > old_meta.generation;
+    let is_annotated = matches!(new, Object::Deployment(_)) && old_meta.annotations != new_meta.annotations;
+    let is_right = if is_spec_changed { has_risen } else { !has_risen || is_annotated };
+    if !is_right {
         let verb = if is_spec_changed { "changes" } else { "stays" };
         let text = format!("spec {verb} and generation goes from {} to {generation}", old_meta.generation);
         violations.report("S8", &change.key, text);

@@ -117,8 +117,11 @@ fn update_progressing(
     let old = &deployment.status;
     let previous = Progress::stored_in(old);
     let was_complete = previous == Some(Progress::Complete);
-    if was_complete && old.observed_generation >= deployment.metadata.generation {
-        // Only a new spec starts a rollout. Pods that fail after a complete one do not.
+    let is_observed = old.observed_generation >= deployment.metadata.generation;
+    let counts = [old.updated_replicas, status.updated_replicas, status.replicas];
+    let keeps_its_pods = sets.new.is_some() && counts == [deployment.desired_replicas(); 3];
+    if was_complete && (is_observed || keeps_its_pods) {
+        // Only a new template or size starts a rollout. A new annotation does not, nor do pods that fail later.
         return;
     }
 
