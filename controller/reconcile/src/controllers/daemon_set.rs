@@ -296,7 +296,7 @@ fn fits(spec: &PodSpec, node: &Node, effects: &[&str]) -> bool {
         && untolerated(spec, node, effects).next().is_none()
 }
 
-/// The set's template, with the tolerations of a daemon and the hash of its revision.
+/// The set's template, with the tolerations of a daemon and the labels of its revision.
 fn pod_template(set: &Value, hash: &str) -> Value {
     let mut template = set.at("spec.template").clone();
 
@@ -308,6 +308,9 @@ fn pod_template(set: &Value, hash: &str) -> Value {
     }
 
     fields::set_label(&mut template, REVISION_LABEL, hash);
+    if let Ok(generation) = fields::annotation(set, "deprecated.daemonset.template.generation").parse::<u64>() {
+        fields::set_label(&mut template, "pod-template-generation", generation.to_string());
+    }
     template
 }
 

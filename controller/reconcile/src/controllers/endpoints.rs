@@ -255,6 +255,8 @@ fn desired_slices(step: &Step<'_>, manager: &str, groups: &Groups) -> BTreeMap<S
         for (position, endpoints) in chunks.into_iter().enumerate() {
             let name = slice_name(service, key, position);
             let mut slice = new_dependent(step, &name);
+            // As in Kubernetes, this tells clients that the end of the name is arbitrary.
+            slice.set("metadata.generateName", format!("{}-", service.name()));
             fields::set_label(&mut slice, SERVICE_NAME, service.name());
             fields::set_label(&mut slice, MANAGED_BY, manager);
             slice.set("addressType", key.address_type);

@@ -237,11 +237,16 @@ impl<'a> StatefulSet<'a> {
         fields::set_label(&mut pod, "statefulset.kubernetes.io/pod-name", name);
         fields::set_label(&mut pod, "apps.kubernetes.io/pod-index", ordinal.to_string());
 
-        // A claim replaces the template's volume of the same name.
+        // A claim replaces the template's volume of the same name. As in Kubernetes, the claims come first.
+        let mut volumes = Vec::new();
         for template in self.claim_templates() {
             let source = json!({"claimName": self.claim_key(template, ordinal).name()});
             retain(&mut pod, "spec.volumes", |volume| volume["name"] != template.name());
-            pod.push("spec.volumes", json!({"name": template.name(), "persistentVolumeClaim": source}));
+            volumes.push(json!({"name": template.name(), "persistentVolumeClaim": source}));
+        }
+        if !volumes.is_empty() {
+            volumes.extend_from_slice(pod.items("spec.volumes"));
+            pod.set("spec.volumes", volumes);
         }
         pod
     }

@@ -133,6 +133,9 @@ fn bind(step: &mut Step<'_>, volume: View<'_>) {
     updated.set("status.phase", "Bound");
     updated.set("status.accessModes", bound.at("spec.accessModes").clone());
     fields::set_annotation(updated, "pv.kubernetes.io/bind-completed", "yes");
+    if claim.text("spec.volumeName").is_empty() {
+        fields::set_annotation(updated, "pv.kubernetes.io/bound-by-controller", "yes");
+    }
     // When a real volume grows, its driver reports the new size in the claim.
     if claim.text("status.phase") != "Bound" || is_simulated(&bound) {
         updated.set("status.capacity", bound.at("spec.capacity").clone());
@@ -142,11 +145,14 @@ fn bind(step: &mut Step<'_>, volume: View<'_>) {
 /// Creates a simulated volume, or asks the class's provisioner for a real one.
 fn request_provisioning(step: &mut Step<'_>, class: &Value) {
     let provisioner = class.text("provisioner");
+    // Older provisioners read only the second name.
+    for name in ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"] {
+        fields::set_annotation(&mut step.updated_owner, name, provisioner);
+    }
     if provisioner == simulated::PROVISIONER {
         return simulated::provision(step, class);
     }
 
-    fields::set_annotation(&mut step.updated_owner, "volume.kubernetes.io/storage-provisioner", provisioner);
     let message = format!("waiting for a volume from the provisioner {provisioner:?} or a user");
     step.plan.report("ExternalProvisioning", message);
 }
