@@ -66,7 +66,9 @@ pub(super) async fn supervise(
         process.send(Signal::KILL);
         match exit_code {
             Some(code) if faults.last_injection().is_none() => {
-                return Ok(format!("the operator has exited with {code} before any fault"));
+                let hint =
+                    if faults.requests().all == 0 { "; if it reads no KUBECONFIG, see --in-cluster" } else { "" };
+                return Ok(format!("the operator has exited with {code} before any fault{hint}"));
             }
             Some(code) => {
                 let exit = Exit { code, is_during_start: !was_up };

@@ -66,11 +66,6 @@ impl Coverage {
         self.at(Stage::Injected).next().is_some()
     }
 
-    /// Whether the program has written anything but Events, Leases and dry runs.
-    pub(super) fn has_real_writes(&self) -> bool {
-        !self.writes.is_empty() || self.exempt.contains_key(&Exemption::ServiceAccount)
-    }
-
     /// Returns "N of M writes got a fault", and a line for each reason why others got none.
     pub(super) fn describe(&self, why_untried: &str, why_missed: &str) -> String {
         let total = self.writes.len() + self.exempt.values().sum::<usize>();

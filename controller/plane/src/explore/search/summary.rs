@@ -112,7 +112,7 @@ impl Score {
     fn why_void(&self, pool: &Pool<'_>, reason: &str) -> Option<String> {
         let kinds = &pool.test.faults;
         let wants_writes = kinds.is_empty() || kinds.iter().any(|kind| kind.class() == StepClass::Write);
-        let has_missed_all_writes = wants_writes && self.coverage.has_real_writes() && !self.coverage.has_injected();
+        let has_missed_all_writes = wants_writes && !self.coverage.has_injected();
         let tried = self.tried_singles + self.tried_pairs;
 
         if tried == 0 && self.untried_singles.is_empty() {
@@ -124,7 +124,7 @@ impl Score {
         } else if pool.is_stopped() {
             Some(reason.to_owned())
         } else if has_missed_all_writes && self.findings == 0 {
-            Some("too little was tested: none of the program's writes got a fault".to_owned())
+            Some("too little was tested: no write got a fault; if the program only reads, name its --faults".to_owned())
         } else {
             None
         }
