@@ -57,15 +57,17 @@ impl<'a> Chooser<'a> {
             let penalty = if of_runs.len() < traces.len() { RARITY_PENALTY } else { 0 };
             candidates.push(Candidate { fault, rank: of_runs[0].rank + penalty, position: of_runs[0].position });
         }
-        candidates.sort_by_key(|candidate| (candidate.rank, candidate.position));
-        candidates.into_iter().map(|candidate| candidate.fault).collect()
+        in_turns(candidates)
     }
 
     /// The faults that fit the steps behind the fault of a run: first those that hit its recovery.
     pub(super) fn partners(&self, trace: &[Step]) -> Vec<Fault> {
-        let Some(position) = trace.iter().position(|step| step.fault.is_some()) else { return Vec::new() };
+        let Some(position) = trace.iter().position(|step| step.fault.is_some_and(|kind| !self.is_minor(kind))) else {
+            return Vec::new();
+        };
 
         let mut candidates = self.candidates(&self.repeatable(trace)[position + 1..]);
+        candidates.retain(|candidate| !self.is_minor(candidate.fault.fault));
         candidates.sort_by_key(|candidate| 2 * candidate.rank + candidate.position);
         candidates.into_iter().take(PARTNERS_MAX).map(|candidate| candidate.fault).collect()
     }
@@ -117,11 +119,29 @@ impl<'a> Chooser<'a> {
             Kind::LostNode => false,
             // A restart loses the response, too.
             Kind::Timeout => !step.fits.contains(&Kind::Restart),
-            // Programs rarely tell these from 503, so one step of each sort is enough.
-            Kind::Refuse429 | Kind::Refuse500 | Kind::RefuseRead429 | Kind::RefuseRead500 => repetitions == 0,
-            _ => true,
+            _ => repetitions == 0 || !self.is_minor(kind),
         }
     }
+
+    /// Programs rarely tell 429 and 500 from 503. By default these hit only one step of each sort, and form no pairs.
+    fn is_minor(&self, kind: Kind) -> bool {
+        self.kinds.is_empty() && matches!(kind.refusal_code(), Some(429 | 500))
+    }
+}
+
+/// Orders by rank. Within a rank, each step gets one fault before any gets a second, and the kinds rotate.
+fn in_turns(mut candidates: Vec<Candidate>) -> Vec<Fault> {
+    let place = |candidate: &Candidate| (candidate.rank, candidate.position);
+    candidates.sort_by_key(place);
+
+    let mut ordered = BTreeMap::new();
+    for (step_index, of_step) in candidates.chunk_by(|first, second| place(first) == place(second)).enumerate() {
+        for turn in 0..of_step.len() {
+            let candidate = &of_step[(step_index + turn) % of_step.len()];
+            ordered.insert((candidate.rank, turn, step_index), candidate.fault.clone());
+        }
+    }
+    ordered.into_values().collect()
 }
 
 /// Lower for faults that break programs more often: those that interrupt a reconcile, and then stale caches.
@@ -166,8 +186,8 @@ mod tests {
         let usual = [write("a", 1, true), write("a", 2, true), write("a", 3, false), write("b", 1, true)];
         let other = [&usual[..], &[write("rare", 1, true), Step::new(Source::Test, "create", "c")]].concat();
 
-        let expected = "conflict1 of a, restart1 of a, conflict1 of b, restart1 of b, conflict2 of a, restart2 of a, \
-                        conflict1 of rare, restart1 of rare, restart3 of a";
+        let expected = "conflict1 of a, restart1 of b, restart1 of a, conflict1 of b, conflict2 of a, restart2 of a, \
+                        restart1 of rare, conflict1 of rare, restart3 of a";
         assert_eq!(singles(&[], &[&usual, &other]), expected);
         assert_eq!(singles(&[Kind::Timeout], &[&usual, &other]).matches("timeout").count(), 5);
     }

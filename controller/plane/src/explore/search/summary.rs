@@ -81,6 +81,7 @@ impl Score {
 
         let verdict = self.cases.iter().map(Case::verdict).max().unwrap_or(Verdict::Failed);
         announce(match verdict {
+            Verdict::Passed if !self.untried_singles.is_empty() => "verdict: passed, but not all faults were tried",
             Verdict::Passed => "verdict: passed",
             Verdict::Suspicious => "verdict: suspicious",
             Verdict::Failed => "verdict: failed",
