@@ -20,6 +20,9 @@ pub(super) const HIDDEN: &str = "(hidden)";
 /// Stands between a number and the object that has this number as its resource version.
 const VERSION_OF: &str = " = resourceVersion of ";
 
+/// Begins the generated name of the volume with a pod's token.
+const TOKEN_VOLUME: &str = "kube-api-access-";
+
 /// Fields whose value counts writes, or is the cluster's free choice. Only their presence is compared, at any depth.
 const ARBITRARY_FIELDS: [&str; 8] = [
     "deployment.kubernetes.io/revision",
@@ -206,6 +209,9 @@ impl Aliases {
     fn apply(&self, text: &str) -> String {
         if let Some(alias) = self.by_text.get(text) {
             return alias.clone();
+        }
+        if text.starts_with(TOKEN_VOLUME) {
+            return format!("{TOKEN_VOLUME}*");
         }
 
         replace_parts(text, "-.:+", |part| {
