@@ -75,9 +75,13 @@ impl Score {
         announce(&self.coverage.describe(ending.reason, why_missed(pool.test)));
         let others = self.findings - self.bugs + self.suspicions;
         announce(&format!("bugs: {}; other findings: {others}; report: {}", self.bugs, ending.junit.display()));
+        if self.bugs > 0 && !pool.test.envtest && pool.test.exec.is_none() {
+            announce("to repeat a finding on real Kubernetes, add --confirm-on KUBECONFIG to its replay");
+        }
 
         let verdict = self.cases.iter().map(Case::verdict).max().unwrap_or(Verdict::Failed);
         announce(match verdict {
+            Verdict::Passed if !self.untried_singles.is_empty() => "verdict: passed, but not all faults were tried",
             Verdict::Passed => "verdict: passed",
             Verdict::Suspicious => "verdict: suspicious",
             Verdict::Failed => "verdict: failed",
@@ -109,7 +113,7 @@ impl Score {
     fn why_void(&self, pool: &Pool<'_>, reason: &str) -> Option<String> {
         let kinds = &pool.test.faults;
         let wants_writes = kinds.is_empty() || kinds.iter().any(|kind| kind.class() == StepClass::Write);
-        let has_missed_all_writes = wants_writes && self.coverage.has_real_writes() && !self.coverage.has_injected();
+        let has_missed_all_writes = wants_writes && !self.coverage.has_injected();
         let tried = self.tried_singles + self.tried_pairs;
 
         if tried == 0 && self.untried_singles.is_empty() {
@@ -121,7 +125,7 @@ impl Score {
         } else if pool.is_stopped() {
             Some(reason.to_owned())
         } else if has_missed_all_writes && self.findings == 0 {
-            Some("too little was tested: none of the program's writes got a fault".to_owned())
+            Some("too little was tested: no write got a fault; if the program only reads, name its --faults".to_owned())
         } else {
             None
         }
