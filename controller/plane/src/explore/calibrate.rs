@@ -15,7 +15,7 @@ pub(crate) const BROKEN: &str = "the command is broken: it fails without faults,
 const UNIT: &str = "runs without faults";
 
 pub(crate) enum Calibration {
-    /// With the runs that have passed; at least one.
+    /// Contains the runs that passed, of which there is at least one.
     Passed(Vec<Run>),
     /// The command fails without faults, or was stopped.
     Failed { exit_code: u8 },
@@ -88,7 +88,7 @@ pub(crate) fn report_variations(pool: &Pool<'_>) -> Option<String> {
 /// Runs the command several times at once. If it passes only alone, the pool runs one at a time from then on.
 async fn run_side_by_side(pool: &Pool<'_>) -> Result<Vec<Run>> {
     let mut together = run_clean(pool, CALIBRATION_RUNS).await?;
-    // Of runs that need the same port or file, one passes.
+    // If the runs competed for a port or file, only one of them would pass.
     if pool.slot_count() == 1 || passed_count(&together) > 1 {
         return Ok(together);
     }
@@ -104,7 +104,7 @@ async fn run_side_by_side(pool: &Pool<'_>) -> Result<Vec<Run>> {
         announce(&format!(
             "the command passes alone and fails side by side ({}), so it now runs one at a time; does it use a fixed \
              port or file?",
-            evidence::last_words(failed)
+            evidence::failure_summary(failed)
         ));
         pool.serialize();
         return Ok(alone);
@@ -147,7 +147,8 @@ async fn repeat_if_unsettled(pool: &Pool<'_>, runs: &mut Vec<Run>) -> Result<()>
     }
     pool.learned.borrow_mut().settle = settle;
 
-    // A run that has written less was cut short. Any other that disagrees is evidence of a race, and stays.
+    // Drop the earlier passing runs that may have ended too soon: those with fewer writes than the repeated runs, or
+    // all if the settle time was raised. Keep the rest, since their disagreement is evidence of a race.
     let complete = repeated.iter().filter(|run| run.code == 0).map(write_count).min().unwrap_or(usize::MAX);
     runs.retain(|run| run.code != 0 || (settle == usual && write_count(run) >= complete));
     runs.splice(..0, repeated);
@@ -179,6 +180,6 @@ fn report_broken(pool: &Pool<'_>, run: &Run) {
     if pool.test.is_seeded() {
         announce(BROKEN);
     } else {
-        announce(&format!("it fails without faults: {}", evidence::last_words(run)));
+        announce(&format!("it fails without faults: {}", evidence::failure_summary(run)));
     }
 }

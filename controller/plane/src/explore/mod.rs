@@ -1,8 +1,8 @@
 //! The command `test`: runs a command against a new control plane, and searches for the faults that break it.
 //!
-//! Runs without faults show what the program does, and which objects it leaves. A search then runs the command again
-//! and again with faults. A run goes wrong if its command fails, its operator exits, or its final objects differ for
-//! good. Reruns tell whether the fault is to blame, but reruns that pass never clear such a run.
+//! Runs without faults show what the program does, and which objects it leaves. A search then runs the command
+//! repeatedly with faults. A run goes wrong if its command fails, its operator exits, or its final objects differ and
+//! are not repaired. Reruns show whether the fault was the cause, but the run is reported even if all reruns pass.
 //!
 //! | job | modules |
 //! | --- | --- |

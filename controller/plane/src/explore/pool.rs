@@ -1,7 +1,8 @@
-//! Does many runs side by side, and keeps what they have shown.
+//! Executes many runs concurrently, and remembers what was learned from them.
 //!
-//! A run needs one of `--jobs` slots, which are granted in the order of the requests. A run that only waits for its
-//! patience takes hardly any CPU, so it trades its slot for one of [`WAITING_RUNS_MAX`] seats, and the search goes on.
+//! A run needs one of the `--jobs` slots, which are granted in the order in which they were requested. A run that has
+//! nothing left to do but wait out `--patience` uses hardly any CPU. It therefore moves to one of [`WAITING_RUNS_MAX`]
+//! waiting places, called seats, and frees its slot for the next run.
 //!
 //! All users of a pool are futures of one task. They share its state through cells, and hold no borrow across an await.
 
@@ -41,14 +42,14 @@ pub(crate) struct Pool<'a> {
 pub(crate) struct Learned {
     /// The runs without faults.
     pub(crate) clean: Tally,
-    /// The first of them that has failed.
+    /// The first run that failed without faults.
     pub(crate) flake: Option<Run>,
     pub(crate) expected: Expected,
     /// `--settle`, or more if the operator pauses for longer without faults.
     pub(crate) settle: Duration,
     /// The longest time that the operator took to repair a difference.
     recovery: Duration,
-    /// The places of the differences that are reported already.
+    /// The locations of the differences that were already reported, with one entry for each finding.
     lasting: BTreeSet<String>,
     /// The user would not see that a worker's command hangs, so it is stopped after this time.
     timeout: Option<Duration>,
@@ -59,9 +60,10 @@ pub(crate) struct Learned {
 pub(crate) enum Patience {
     /// `--patience`, for the repair of a difference.
     Full,
-    /// As long as the operator has ever needed. That is enough for the rerun of a difference that has lasted.
+    /// The longest time that the operator has needed for a repair so far. This suffices to rerun a difference that is
+    /// already known to be permanent.
     Brief,
-    /// `--patience`, also for a retry after the command's failure.
+    /// Like `Full`, but if the command fails, the run also waits to see whether the operator retries.
     UntilRetry,
 }
 
@@ -117,8 +119,8 @@ impl<'a> Pool<'a> {
         self.slots.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// Like [`Self::run`], for a caller that has a slot. The future must not be dropped: only a worker that is told to
-    /// stop ends its processes.
+    /// Like [`Self::run`], for a caller that already holds a slot. Do not drop the future: that kills the worker before
+    /// it can stop its child processes.
     pub(crate) async fn run_in(
         &self,
         slot: SemaphorePermit<'_>,
@@ -148,7 +150,7 @@ impl<'a> Pool<'a> {
         worker.waiting().await;
         let _seat = self.seats.acquire().await;
 
-        // A single slot may be all that keeps two runs from one port or file.
+        // If there is only one slot, keep it: the command may use a fixed port or file, so runs must not overlap.
         if self.slot_count() > 1 {
             drop(slot);
         }
@@ -176,7 +178,7 @@ impl<'a> Pool<'a> {
         self.slots.forget_permits(self.slot_count.replace(1) - 1);
     }
 
-    /// Does the work, and prints the progress meanwhile. Runs in this process have their own output.
+    /// Awaits `work`, and periodically prints the progress while any run holds a slot or a seat.
     pub(crate) async fn with_progress<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = Box::pin(work);
         loop {
@@ -251,14 +253,14 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Derives the timeout of later runs from a usual one.
+    /// Derives the timeout of later runs from the duration of a typical run.
     pub(crate) fn learn_duration(&self, usual: Duration) {
         let retry = if self.test.operator.is_some() { self.test.patience } else { Duration::ZERO };
         let timeout = self.test.timeout.unwrap_or(RERUN_MIN.max(usual * RERUN_FACTOR_MAX) + retry);
         self.learned.borrow_mut().timeout = Some(timeout);
     }
 
-    /// Spares later runs the wait for the repair of these differences.
+    /// Records that the operator does not repair these differences, so that later runs need not wait for a repair.
     pub(crate) fn learn_lasting(&self, differences: &[Difference]) {
         self.learned.borrow_mut().lasting.insert(places(differences));
     }

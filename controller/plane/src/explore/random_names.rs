@@ -1,8 +1,8 @@
 //! Learns which parts of names are random, so that the same object can be recognized in every run.
 //!
-//! Programs name objects after uids, hashes or times. Whatever the source, such a word is missing from some runs.
-//! Replacing it with a wildcard gives a pattern. A pattern counts only if two runs have different names for it; a name
-//! that is merely rare stays as it is.
+//! Programs name objects after uids, hashes or times. We recognize such a random word by its absence from some runs,
+//! and replace it with a wildcard to get a pattern. A pattern is kept only if it matches different names in two runs,
+//! so a fixed name that appears in only some runs is left unchanged.
 
 use mechi_apiserver::faults::pattern::{self, RANDOM};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct RandomNames {
     /// The names that every run has.
     stable: BTreeSet<String>,
-    /// Those with the fewest wildcards come first.
+    /// Sorted by the number of wildcards, fewest first.
     patterns: Vec<String>,
 }
 

@@ -56,13 +56,14 @@ async fn ask_for_consent(pool: &Pool<'_>, url: &str) -> Result<()> {
 }
 
 async fn compare_runs(pool: &Pool<'_>, cluster: &Arc<RealCluster>, url: &str, faults: Vec<Fault>) -> Result<Verdict> {
-    // The pool learns only afterwards. With a single sample, each random value would be a difference to wait for.
+    // Give the runs to the pool only after all have ended. Otherwise the second run would be compared with a single
+    // sample, and wait for the repair of every random value.
     let mut clean = Vec::new();
     for number in 1..=REAL_CLEAN_RUNS {
         announce(&format!("run {number} of {REAL_CLEAN_RUNS} without faults on {url}"));
         let run = run_on(pool, cluster, Plan::CLEAN).await?;
         if run.code != 0 {
-            announce(&format!("undecided: it fails on {url} without faults: {}", evidence::last_words(&run)));
+            announce(&format!("undecided: it fails on {url} without faults: {}", evidence::failure_summary(&run)));
             return Ok(Verdict::Suspicious);
         }
         clean.push(run);

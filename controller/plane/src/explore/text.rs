@@ -8,7 +8,8 @@ pub(crate) fn announce(line: &str) {
     log::print(&format!("mechi-control: {line}"));
 }
 
-/// Makes a program's text one short line that cannot steer the terminal.
+/// Shortens text from a tested program to one line, and replaces control characters to prevent terminal escape
+/// sequences.
 pub(crate) fn printable(text: &str) -> String {
     let mut line: String = text.chars().take(LINE_CHARS_MAX).collect();
     if line.len() < text.len() {

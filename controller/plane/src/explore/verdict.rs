@@ -1,4 +1,4 @@
-//! Decides whether its faults are to blame for a run that went wrong, by reruns with and without them.
+//! Decides whether the injected faults caused a run to go wrong, by rerunning the command with and without them.
 
 use super::pool::{Patience, Pool, Tally};
 use super::run::{Run, Verdict};
@@ -12,13 +12,14 @@ use std::time::Duration;
 pub(crate) enum Cause {
     /// It fails with these faults so much more often than without that chance cannot explain it.
     Bug,
-    /// The command fails as for a bug, but the operator goes on after this pause.
+    /// The faults make the command fail, but the operator resumes its work after this pause: the test gave up too
+    /// early.
     Impatient(Duration),
     /// The command also fails without faults, and not clearly less often.
     Flaky,
     /// It has failed only with these faults, but too rarely.
     Unconfirmed,
-    /// The operator may have meant it, which no rerun can tell.
+    /// The operator exited, or a status message differs. Reruns cannot tell whether that is intended.
     Debatable,
 }
 
@@ -87,12 +88,12 @@ async fn late_retry(pool: &Pool<'_>, failed: &Run, plan: &Plan) -> Result<Option
 
 /// Reruns the command with and without the faults, in rounds, until the cause is clear. Returns the tally with them.
 ///
-/// The first failure does not count, since it was picked for being one.
+/// The original run is not counted: it was selected because it failed, so it would bias the tally.
 async fn rerun(pool: &Pool<'_>, plan: &Plan) -> Result<Tally> {
     let mut reruns = Vec::new();
     let mut with = Tally::default();
     for round in 1..=CONFIRM_ROUNDS_MAX {
-        // With two more runs without faults, one round can be enough.
+        // Two extra runs without faults allow even the first round to be statistically significant.
         let clean_count = (round * CONFIRM_RUNS + 2).saturating_sub(pool.clean().runs) as usize;
         let clean_plan = Plan::CLEAN;
         let faulty = pool.repeat(plan, Patience::Brief, CONFIRM_RUNS as usize);
@@ -132,7 +133,8 @@ fn judge(with: Tally, without: Tally) -> Cause {
     }
 }
 
-/// Fisher's exact test, one-sided: if faults made no difference, how likely would so many failures be among `with`?
+/// Fisher's exact test, one-sided: the probability that at least this many of the failures would fall into `with` if
+/// faults made no difference.
 fn chance(with: Tally, without: Tally) -> f64 {
     let runs = with.runs + without.runs;
     let failed = with.failed + without.failed;

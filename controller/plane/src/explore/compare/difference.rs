@@ -19,8 +19,8 @@ impl Difference {
         }
     }
 
-    /// Whether it is in a message of a status, which may rightly tell how the state was reached.
-    pub(crate) fn is_message(&self) -> bool {
+    /// Whether the difference is in a status message, which may legitimately depend on how the state was reached.
+    pub(crate) fn is_in_status_message(&self) -> bool {
         let Self::Field { path, .. } = self else { return false };
         let mut parts = path.split(SEPARATOR);
         parts.next() == Some("status") && parts.next_back() == Some("message")

@@ -42,7 +42,8 @@ impl Expected {
         Self { samples: Vec::new(), ignored }
     }
 
-    /// Keeps the first few states, whose repetitions tell what is random, and later ones that show something new.
+    /// Adds the final state of a run without faults as a sample. The first few states are always kept, because
+    /// comparing them reveals the random values. A later state is kept only if it differs from them.
     pub(crate) fn learn(&mut self, state: &State) {
         let is_informative = self.samples.len() < SAMPLES_MIN || !self.compare(state).is_empty();
         if is_informative && self.samples.len() < SAMPLES_MAX {

@@ -1,4 +1,4 @@
-//! What the runs without faults demand of one field of an object.
+//! Derives the allowed values of an object's field from the runs without faults.
 
 use super::state::{Fields, SEPARATOR, are_equivalent};
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ pub(super) enum Variation {
     Random,
     /// Its values have digits, and some repeat, like a counter or a duration.
     Numeric,
-    /// It wavers between a few texts, or is sometimes absent. That points to a race.
+    /// It alternates between a few values, or is sometimes absent, which suggests a race.
     Unsteady,
 }
 
@@ -70,16 +70,18 @@ impl<'a> Field<'a> {
         self.samples().all(|values| values.contains(value))
     }
 
-    /// Whether some run lacks the path, but each run has such a path that differs from it in at most one key.
+    /// Whether the path seems to contain a random map key. That is the case if it is missing from some run, and every
+    /// run contains a similar path that is also missing from some run.
     fn is_random_key(&self) -> bool {
         let is_rare = |path: &str| self.runs.iter().any(|fields| !fields.contains_key(path));
-        let has_counterpart = |fields: &&Fields| fields.keys().any(|path| is_rare(path) && are_akin(path, self.path));
+        let has_counterpart =
+            |fields: &&Fields| fields.keys().any(|path| is_rare(path) && are_similar(path, self.path));
         is_rare(self.path) && self.runs.iter().all(has_counterpart)
     }
 }
 
 /// Whether two paths have the same length, and differ in at most one key.
-fn are_akin(first: &str, second: &str) -> bool {
+fn are_similar(first: &str, second: &str) -> bool {
     let first: Vec<&str> = first.split(SEPARATOR).collect();
     let second: Vec<&str> = second.split(SEPARATOR).collect();
     first.len() == second.len() && first.iter().zip(&second).filter(|(left, right)| left != right).count() <= 1

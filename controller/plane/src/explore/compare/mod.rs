@@ -1,8 +1,8 @@
 //! Decides whether a run has ended with the same objects as the runs without faults.
 //!
-//! Two correct runs never leave equal bytes. `state` therefore replaces each value that may differ by its meaning: a
-//! uid by the object that has it, an observed generation by whether it is current. `expected` and `field` learn what
-//! still varies between the runs without faults, and demand all that these runs agree on.
+//! Even two correct runs never leave identical objects. `state` therefore normalizes the values that may differ: a uid
+//! becomes the name of its object, and an observed generation becomes "current" or "stale". `expected` and `field` then
+//! learn what still varies between the runs without faults, and require everything else to match.
 
 mod state;
 mod difference;

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 
 pub(super) struct Naming {
     random_names: RandomNames,
-    /// The names and patterns that every sample has.
+    /// The names and patterns that occur in every sample. A sample is the final state of a run without faults.
     shared: BTreeSet<String>,
-    /// The resources of which every sample has other names, too. Those are random, but follow no single pattern.
+    /// The resources for which every sample contains names outside `shared`. Such names are random, but follow no
+    /// single pattern.
     irregular: BTreeSet<String>,
 }
 

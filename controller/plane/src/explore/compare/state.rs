@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 
-/// Joins the parts of a path. A key may have dots and slashes.
+/// Separates the keys of a path. It is a tab because keys may contain dots and slashes.
 pub(super) const SEPARATOR: char = '\t';
 
 /// Begins the hash that stands for a secret or very large value. No report shows the hash.
@@ -23,7 +23,8 @@ const VERSION_OF: &str = " = resourceVersion of ";
 /// Begins the generated name of the volume with a pod's token.
 const TOKEN_VOLUME: &str = "kube-api-access-";
 
-/// Fields whose value counts writes, or is the cluster's free choice. Only their presence is compared, at any depth.
+/// Fields whose value depends on the number of writes, or is chosen arbitrarily by the cluster. Only their presence is
+/// compared, at any depth.
 const ARBITRARY_FIELDS: [&str; 8] = [
     "deployment.kubernetes.io/revision",
     "deprecated.daemonset.template.generation",
@@ -35,7 +36,7 @@ const ARBITRARY_FIELDS: [&str; 8] = [
     "volume.kubernetes.io/selected-node",
 ];
 
-/// The sorted values at each path. A list gives a path several.
+/// The sorted values at each path. The items of a list share a path, which then has several values.
 pub(super) type Fields = BTreeMap<String, Vec<String>>;
 
 /// All objects of a run, sorted.
@@ -82,7 +83,8 @@ impl State {
 
 /// Whether the values of a field in two runs mean the same.
 ///
-/// A number may be a copy of an object's resource version, or equal it by chance. Either reading is accepted.
+/// A number that equals an object's resource version may be a copy of it, or a coincidence. Two such values therefore
+/// match if either the numbers or the objects are equal.
 pub(super) fn are_equivalent(first: &[String], second: &[String]) -> bool {
     let is_equivalent = |(left, right): (&String, &String)| {
         let (left_text, left_source) = left.split_once(VERSION_OF).unwrap_or((left, ""));
@@ -92,7 +94,7 @@ pub(super) fn are_equivalent(first: &[String], second: &[String]) -> bool {
     first == second || (first.len() == second.len() && first.iter().zip(second).all(is_equivalent))
 }
 
-/// Whether an object only records the way to this state, or is the cluster's copy of other objects.
+/// Whether an object is left out of the comparison, because it only records history or is derived by the cluster.
 fn is_bookkeeping(resource: &str, object: &Value) -> bool {
     let is_of_api_server = object.namespace() == "default" && object.name() == "kubernetes";
     let slice_manager = object.at("metadata.labels")["endpointslice.kubernetes.io/managed-by"].as_str();
@@ -187,7 +189,8 @@ impl Aliases {
     }
 
     fn learn(&mut self, object: &Value) {
-        // The pods of a StatefulSet have a prefix, too, but end with their number.
+        // A generated suffix has five characters. StatefulSet pods also set `generateName`, but end with a short,
+        // stable ordinal.
         let prefix = object.text("metadata.generateName");
         if !prefix.is_empty() && object.name().strip_prefix(prefix).is_none_or(|suffix| suffix.len() >= 5) {
             self.insert(object.name(), format!("{}*", without_uuids(prefix)));

@@ -59,7 +59,7 @@ pub(crate) fn print_output(run: &Run) {
 }
 
 /// Says in one line what has failed.
-pub(crate) fn last_words(run: &Run) -> String {
+pub(crate) fn failure_summary(run: &Run) -> String {
     let last_line = run.output.lines().rfind(|line| !line.trim().is_empty());
     match run.problem.as_deref().or(last_line) {
         Some(words) => printable(words),
@@ -67,13 +67,13 @@ pub(crate) fn last_words(run: &Run) -> String {
     }
 }
 
-/// Returns a text that is equal for runs that went wrong alike.
+/// Returns a key for grouping failures: it is equal for runs that went wrong in the same way.
 pub(crate) fn symptom(run: &Run, differences: &[Difference]) -> String {
     let mut words = String::new();
     if run.code != 0 {
         // The last line of `go test` is the same for all failures.
         words.extend(run.output.lines().filter(|line| line.contains("FAIL")).take(LINES_SHOWN_MAX));
-        words += &last_words(run);
+        words += &failure_summary(run);
     }
     if let Some(exit) = gravest_exit(run) {
         words += &format!("{exit} {}", exit.is_crash());

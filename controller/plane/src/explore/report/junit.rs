@@ -76,7 +76,7 @@ impl Case {
     }
 }
 
-/// Checks before the first run that the file can be written, and would replace only XML.
+/// Checks before the first run that `path` can be created, or is an existing file that is empty or looks like XML.
 pub(crate) fn check_target(path: &Path) -> Result<()> {
     if path.is_file() {
         let mut start = Vec::new();

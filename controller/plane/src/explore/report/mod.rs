@@ -19,7 +19,7 @@ pub(crate) fn case_name(faults: &[Fault]) -> String {
 
 /// Saves a run in a folder, and returns the path of its replay file. The log has the same name with `.log`.
 ///
-/// The name follows from the faults, so a later search replaces only the files of the same finding.
+/// The file name is derived from the faults, so a later search overwrites it only with the same finding.
 pub(crate) fn save(folder: &Path, run: &Run, differences: &[Difference]) -> Result<PathBuf> {
     let plan = run.plan();
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(case_name(&plan)) as u32;

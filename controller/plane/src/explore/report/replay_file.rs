@@ -7,7 +7,7 @@ use mechi_apiserver::faults::{Fault, Injected};
 use mechi_text::quote::shell_word;
 use std::path::Path;
 
-/// The flags that only steer a search.
+/// The flags that apply only to a search, and are left out of the replay command.
 const SEARCH_FLAGS: [&str; 13] = [
     "explore",
     "time",
@@ -24,7 +24,7 @@ const SEARCH_FLAGS: [&str; 13] = [
     "no-shrink",
 ];
 
-/// Checks before the first run that the faults can be written, and would replace only other faults.
+/// Checks before the first run that `path` is either an existing replay file, or can be created.
 pub(crate) fn check_target(path: &Path) -> Result<()> {
     if path.is_file() {
         let why = || format!("--faults-to would overwrite {}, which holds no faults", path.display());

@@ -1,4 +1,5 @@
-//! The API that a run talks to: a control plane in this process, or the proxy for a real cluster.
+//! The test bed, which is the API that a run talks to: a control plane in this process, or the proxy for a real
+//! cluster.
 
 use crate::explore::compare::State;
 use anyhow::{Context as _, Result};
@@ -46,8 +47,8 @@ impl Bed {
 
     /// Serves the API at a new port.
     ///
-    /// Each user needs its own. Go's clients in one process share their connections to an address, even with different
-    /// tokens, and a restart must close only those of the program.
+    /// Each user needs a separate port. Go clients in one process share their connections to an address, even with
+    /// different tokens, but the fault `restart` must close only the tested program's connections.
     pub(super) async fn listen(&self, tasks: &mut JoinSet<()>) -> Result<SocketAddr> {
         let socket = TcpListener::bind(ANY_PORT).await.with_context(|| format!("listen on {ANY_PORT}"))?;
         let address = socket.local_addr()?;

@@ -10,7 +10,8 @@ use std::ffi::OsStr;
 use std::path::Path;
 use tokio::process::Command;
 
-/// Takes the folder with the account's files, and the operator's script.
+/// The shell script that sets up the namespace. `$1` is the folder with the service account's files, and `$2` is the
+/// operator's script.
 const PRELUDE: &str = r#"set -e
 new=$1/run
 mkdir -p "$new"

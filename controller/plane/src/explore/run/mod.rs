@@ -1,7 +1,7 @@
 //! One run of the tested command: what to run, and how it went.
 //!
-//! `scene` has the steps of a run, on the API that `bed` provides. `operator` keeps the operator running, and `settle`
-//! waits for the final objects. `worker` does all that in a process of its own.
+//! `scene` executes the steps of a run against the API server that `bed` (the test bed) provides. `operator` keeps the
+//! operator running, and `settle` waits until the objects stop changing. `worker` executes a run in a separate process.
 
 mod process;
 pub(crate) mod in_cluster;
@@ -30,11 +30,11 @@ const WORKER_VARIABLE: &str = "MECHI_TEST_WORKER";
 pub(crate) enum Mode<'a> {
     /// It prints the command's output, and a summary.
     Plain,
-    /// After a failure, it also prints the table of `failing`.
+    /// Like `Plain`, but after a failure it also lists the objects that are not in their desired state.
     Explained,
-    /// Like `Explained`, but standard output has both outputs of the command, and nothing else.
+    /// Like `Explained`, but stdout carries only the command's stdout and stderr.
     Worker {
-        /// The run creates this file when it only waits for its patience.
+        /// The run creates this file once it has nothing left to do but wait out [`Comparison::patience`].
         waiting_mark: &'a Path,
     },
     /// Like `Plain`, on a real cluster.
@@ -45,9 +45,9 @@ pub(crate) enum Mode<'a> {
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(crate) struct Job {
     pub(crate) plan: Option<Plan>,
-    /// With it, the run waits for its final objects.
+    /// If set, the run waits until the objects stop changing, and compares them with the expected ones.
     pub(crate) comparison: Option<Comparison>,
-    /// When the command is stopped.
+    /// The command is stopped if it runs for this long.
     pub(crate) timeout: Option<Duration>,
 }
 
@@ -55,11 +55,12 @@ pub(crate) struct Job {
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Comparison {
     pub(crate) expected: Expected,
-    /// The objects are final when they have not changed for so long.
+    /// The objects are final when they have not changed for this long.
     pub(crate) settle: Duration,
-    /// If they then differ, the operator gets this much more time to repair them.
+    /// If the final objects differ from the expected ones, the operator gets this much more time to repair them.
     pub(crate) patience: Duration,
-    /// Differences at these places have outlasted the patience of an earlier run, so this one does not wait.
+    /// The locations of differences that the operator did not repair in earlier runs, one entry for each run. If this
+    /// run differs in exactly the same locations, it does not wait for a repair.
     pub(crate) lasting: BTreeSet<String>,
     /// Whether the run also waits after a failure of the command, to see if the operator retries.
     pub(crate) awaits_retry: bool,
@@ -83,9 +84,9 @@ pub(crate) struct Run {
 
     /// The final objects, if the run has waited for them and the command has passed.
     pub(crate) state: Option<State>,
-    /// The longest time for which they stood still before a change.
+    /// The longest interval between two changes to the objects, after the command ended.
     pub(crate) pause: Duration,
-    /// If they differed at first, and were then repaired: how long that took.
+    /// How long the operator took to repair the objects, if they differed at first.
     pub(crate) recovery: Option<Duration>,
     /// If the operator resumed its work after the command had failed: the time since the fault.
     pub(crate) retry: Option<Duration>,
@@ -93,7 +94,7 @@ pub(crate) struct Run {
 
     /// The end of the command's output, if it ran in a worker.
     pub(crate) output: String,
-    /// The end of the output of the operator, the set-up and the control plane, likewise.
+    /// The last lines logged by the operator, the set-up and the control plane. Empty unless the run was in a worker.
     pub(crate) log: String,
 }
 
@@ -125,7 +126,7 @@ impl Run {
     /// Judges this run alone, without asking for the cause.
     pub(crate) fn verdict(&self, differences: &[Difference]) -> Verdict {
         let has_crashed = self.exits.iter().any(Exit::is_crash);
-        let has_wrong_objects = !differences.iter().all(Difference::is_message);
+        let has_wrong_objects = differences.iter().any(|difference| !difference.is_in_status_message());
 
         if self.code != 0 || has_crashed || has_wrong_objects {
             Verdict::Failed

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 /// Begins the line that follows an operator's last output in the log.
 pub(crate) const EXIT_NOTICE: &str = "the operator exits with";
 
-/// An exit that the operator has chosen itself.
+/// An exit of the operator, other than by an injected crash.
 #[derive(Clone, Copy, Deserialize, Serialize)]
 pub(crate) struct Exit {
     code: u8,
@@ -40,7 +40,8 @@ impl fmt::Display for Exit {
     }
 }
 
-/// Runs the operator until another start makes no sense, and returns why. `is_up` tells whether it has started.
+/// Keeps restarting the operator, and returns the reason when it gives up. `is_up` is true while the current process
+/// has finished starting.
 pub(super) async fn supervise(
     bed: &Bed,
     mut command: Command,
@@ -89,7 +90,8 @@ pub(super) async fn supervise(
     Ok(format!("the operator has exited {OPERATOR_EXITS_MAX} times"))
 }
 
-/// Waits until the new process watches and is idle, polls, or has been busy for a while. Returns false if it is silent.
+/// Waits until the new process has finished starting: it has opened a watch and gone idle, it is polling, or it has
+/// been busy for a while. Returns false if it sends no request in time.
 async fn wait_for_start(faults: &Faults) -> bool {
     let earlier = faults.requests();
     let earlier_steps = faults.trace().len();

@@ -43,7 +43,8 @@ impl Process {
         Ok(status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1) as u8)
     }
 
-    /// Waits for its exit. After `stop` it gets SIGTERM, and `graces` times [`STOP_MAX`] later SIGKILL.
+    /// Waits for the process to exit. Sends SIGTERM when `stop` completes, and SIGKILL after a further `graces` grace
+    /// periods of [`STOP_MAX`].
     pub(super) async fn wait_or_end(&mut self, stop: impl Future<Output = ()>, graces: u32) -> Result<u8> {
         tokio::select! {
             code = self.wait() => return code,
@@ -72,7 +73,8 @@ pub(super) fn shell(script: &OsStr) -> Command {
     command
 }
 
-/// Ends the processes of a run that have left their group, as envtest's servers do. Only Linux lists them.
+/// Stops the strays of a run: processes that left their process group, as envtest's servers do. This needs Linux's
+/// `/proc`.
 pub(super) async fn end_strays(folder: &Path) {
     let begun = Instant::now();
     let mut has_strays = signal_strays(folder, Signal::TERM);

@@ -176,7 +176,8 @@ impl Scene<'_> {
         Ok(run)
     }
 
-    /// Waits for the final objects, or after a failure of the command for a retry.
+    /// Waits until the objects are final. If the command has failed, waits instead for the operator to retry, if the
+    /// job asks for that.
     async fn wait_for_operator(&self, bed: &Bed, is_up: watch::Receiver<bool>, run: &mut Run) -> Result<()> {
         let Some(comparison) = &self.job.comparison else { return Ok(()) };
         let mut settler = Settler::new(bed, comparison, is_up).await?;
@@ -277,7 +278,8 @@ impl Scene<'_> {
         Ok(self.beside_command(shell, self.tested_kubeconfig()))
     }
 
-    /// Prepares a script that runs beside the command, and leaves standard output to it.
+    /// Prepares the set-up or operator script. Its output goes to stderr, because stdout is reserved for the tested
+    /// command.
     fn beside_command(&self, mut script: Command, kubeconfig: PathBuf) -> Command {
         script.envs(self.variables(kubeconfig)).env_remove(WORKER_VARIABLE);
         script.stdin(Stdio::null()).stdout(std::io::stderr());

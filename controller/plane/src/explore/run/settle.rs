@@ -1,8 +1,9 @@
 //! Waits for the final objects of a run.
 //!
-//! No operator says when it is done, so a run ends when its objects stand still. Objects that are as expected need only
-//! a short pause, but never right after a fault: a client backs off first, and its retry may do harm. Objects that
-//! differ get the run's patience, so that a difference is known to last even if no rerun repeats it.
+//! An operator does not announce that it is done, so a run ends when its objects stop changing. If they are as
+//! expected, a short quiet period suffices, except right after a fault: a client backs off first, and its retry may
+//! still do harm. If they differ, the run waits up to `--patience` for a repair. A reported difference is thus known to
+//! persist, even if no rerun reproduces it.
 
 use super::bed::Bed;
 use super::{Comparison, Run};
@@ -70,7 +71,8 @@ impl<'a> Settler<'a> {
         self.differences.first().filter(|_| !is_known_to_last && !self.comparison.patience.is_zero())
     }
 
-    /// Waits for the differences to go, and returns the time from the command's end until they did.
+    /// Waits for the differences to disappear. Returns how long after the command's end they did, or `None` if they
+    /// remain.
     pub(super) async fn wait_for_repair(&mut self) -> Result<Option<Duration>> {
         let begun = Instant::now();
         while begun.elapsed() < self.comparison.patience {

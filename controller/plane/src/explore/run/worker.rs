@@ -22,7 +22,8 @@ const LOG: &str = "log";
 const WAITING_MARK: &str = "waiting";
 const RESULT: &str = "result";
 
-/// A worker that is stopped needs several grace periods: it first ends its command, and then that command's strays.
+/// The number of grace periods that a worker gets to stop. It first stops its command, and then any processes left
+/// over.
 const GRACES: u32 = 3;
 
 /// The parent's side of a worker.
@@ -49,7 +50,7 @@ impl Worker {
         Process::spawn(&mut command, true).context("start a worker")?.wait_or_end(stop, GRACES).await
     }
 
-    /// Returns once the run only waits for its patience.
+    /// Returns once the run has nothing left to do but wait out `--patience`.
     pub(crate) async fn waiting(&self) {
         while !self.path(WAITING_MARK).exists() {
             tokio::time::sleep(SETTLE_POLL).await;

@@ -5,7 +5,8 @@ use crate::limits::PARTNERS_MAX;
 use mechi_apiserver::faults::{Fault, Kind, Step, StepClass};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A step's rank grows by one for each earlier step of its sort, up to this.
+/// Faults with lower ranks are tried first. The rank grows by one for each earlier step that did the same thing to the
+/// same object, up to this limit.
 const REPETITION_PENALTY_MAX: usize = 4;
 
 /// Added to the rank of a write that changes nothing.
@@ -60,7 +61,8 @@ impl<'a> Chooser<'a> {
         in_turns(candidates)
     }
 
-    /// The faults that fit the steps behind the fault of a run: first those that hit its recovery.
+    /// Returns the faults that could follow the one injected in `trace`. Steps soon after it are preferred, since the
+    /// program is then still recovering.
     pub(super) fn partners(&self, trace: &[Step]) -> Vec<Fault> {
         let Some(position) = trace.iter().position(|step| step.fault.is_some_and(|kind| !self.is_minor(kind))) else {
             return Vec::new();
@@ -72,7 +74,8 @@ impl<'a> Chooser<'a> {
         candidates.into_iter().take(PARTNERS_MAX).map(|candidate| candidate.fault).collect()
     }
 
-    /// Names and numbers the steps so that a plan finds them in another run: a random name gives way to its pattern.
+    /// Replaces random object names with their patterns and renumbers the steps, so that a plan can find them in
+    /// another run.
     pub(super) fn repeatable(&self, trace: &[Step]) -> Vec<Step> {
         let mut counts = BTreeMap::<(&str, Option<StepClass>), u64>::new();
         let mut steps = Vec::new();
@@ -117,13 +120,14 @@ impl<'a> Chooser<'a> {
             Kind::Conflict if !step.is_change => false,
             _ if !self.kinds.is_empty() => self.kinds.contains(&kind),
             Kind::LostNode => false,
-            // A restart loses the response, too.
+            // Skip the timeout where a restart applies, since a restart also loses the response.
             Kind::Timeout => !step.fits.contains(&Kind::Restart),
             _ => repetitions == 0 || !self.is_minor(kind),
         }
     }
 
-    /// Programs rarely tell 429 and 500 from 503. By default these hit only one step of each sort, and form no pairs.
+    /// Whether the kind is a refusal with 429 or 500, which most programs treat like 503. Unless `--faults` is given,
+    /// these kinds skip repeated steps and are not used in pairs.
     fn is_minor(&self, kind: Kind) -> bool {
         self.kinds.is_empty() && matches!(kind.refusal_code(), Some(429 | 500))
     }

@@ -1,7 +1,7 @@
-//! Counts how many of the program's writes have got a fault.
+//! Counts how many of the program's writes were tested with a fault.
 //!
-//! The count starts from all that the program wrote in the runs without faults, and not from the faults that the search
-//! could think of. A write that the search cannot reach thus shows as a gap.
+//! The total includes every write that the program made in the runs without faults, even if the search planned no fault
+//! for it. A write that the search cannot reach therefore shows up as a gap in the coverage.
 
 use super::candidates::Chooser;
 use crate::explore::run::Run;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default)]
 pub(super) struct Coverage {
     writes: BTreeMap<Write, Stage>,
-    /// The most that one run had.
+    /// The writes that cannot get a fault: for each reason, the highest count in any one run.
     exempt: ExemptWrites,
 }
 
@@ -22,13 +22,13 @@ struct Write {
     nth: u64,
 }
 
-/// How close a write has come to a fault.
+/// How far the search got with injecting a fault into a write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// None of the wanted kinds fits it.
+    /// No kind of fault in `--faults` applies to the write.
     Unfit,
     Planned,
-    /// A run was to inject its fault, and did not.
+    /// A run planned a fault for the write, but did not inject it.
     Missed,
     Injected,
 }

@@ -1,4 +1,5 @@
-//! The search of `--seed` and `--seeds`: many random faults in each run, until one goes wrong; then those that matter.
+//! The search of `--seed` and `--seeds`. It injects many random faults in each run until a run goes wrong, and then
+//! narrows that run's faults down to the ones that cause the failure.
 
 use super::shrink::{End, Rerun, Shrinker, Shrunk};
 use crate::explore::calibrate::{BROKEN, Calibration, calibrate, report_variations};
@@ -72,7 +73,7 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
     let count = pool.test.seeds.unwrap_or(1) as usize;
     pool.progress.replace(Progress::new("seeds", count).within(Duration::MAX));
 
-    // A seed that goes wrong lowers this, and no higher one starts.
+    // The highest seed that may still start. It drops to the lowest seed that has gone wrong.
     let last = &Cell::new(u64::MAX);
     let seeds = (first..).take(count).take_while(|seed| *seed <= last.get());
     let window = if pool.slot_count() > 1 { TRIALS_MAX } else { 1 };
@@ -90,7 +91,7 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
             continue;
         }
 
-        // A worker that is dropped could not end its processes.
+        // Let the remaining runs finish. Dropping them would kill their workers and leave child processes running.
         results.count().await;
         let Some(run) = result? else { return Ok(1) };
         let code = pool.exit_code(&run).max(1);
@@ -110,7 +111,7 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
     Ok(Verdict::Suspicious.exit_code())
 }
 
-/// Runs a seed unless it is above `last`, and makes it the last one unless it passes.
+/// Runs `seed`, unless it is greater than `last`. If the seed does not pass, lowers `last` to it.
 async fn run_seed(pool: &Pool<'_>, seed: u64, last: &Cell<u64>) -> Result<Option<Run>> {
     let plan = Plan::Seeded { seed, kinds: pool.test.faults.clone() };
     let slot = pool.slot().await;
@@ -173,7 +174,7 @@ async fn blame(pool: &Pool<'_>, seed: u64, mut run: Run) -> Result<Outcome> {
     Ok(Outcome::new(verdict, &headline, &text))
 }
 
-/// Reports a command that needs no fault to fail.
+/// Checks whether the command also fails without faults. If so, reports that and returns the outcome.
 async fn failure_without_faults(pool: &Pool<'_>, failed: &Run) -> Result<Option<Outcome>> {
     let report = |headline: &str, run: &Run| {
         announce(headline);
@@ -209,7 +210,7 @@ async fn shrink(pool: &Pool<'_>, path: &Path, smallest: &mut Run) -> Result<Shru
             pool.learn_clean(&run);
         }
 
-        // Another exit code may be another failure, of which the user has seen no output.
+        // A different exit code may mean a different failure, whose output the user has not seen, so it does not count.
         if run.is_overdue || pool.exit_code(&run) != code {
             return Ok(Rerun::Passed);
         }

@@ -1,20 +1,21 @@
 //! Shrinks the faults of a failed run to those that matter, by delta debugging: it leaves out ever smaller parts.
 //!
-//! A replay repeats the faults and not the timing of the program, so a run that passes proves little. Only a run that
-//! fails changes the result, which therefore has always failed at least once; and the rounds are repeated, more often
-//! once a replay has passed.
+//! A replay repeats the faults but not the program's timing, so a passing run proves little. Only a failing run
+//! therefore changes the result, which guarantees that the resulting faults have failed at least once. Rounds without
+//! progress are repeated, and more often if a replay has passed, since the failure is then known to be unreliable.
 
 use crate::limits::{SHRINK_ROUNDS_MAX, SHRINK_RUNS_MAX, SHRINK_UNSTEADY_ROUNDS_MAX};
 use anyhow::Result;
 use mechi_apiserver::faults::{Fault, Injected};
 
-/// By how many steps a fault moves those behind it: a retry adds a write, and perhaps a new list another one.
+/// The amounts by which a fault may raise the numbers of later steps: a retry adds one write, and listing the objects
+/// again may cause a second.
 const SHIFTS: [u64; 2] = [1, 2];
 
 /// The result of a run with some faults.
 pub(super) enum Rerun {
     Passed,
-    /// With the faults whose steps were reached.
+    /// Contains the faults that were actually injected.
     Failed(Vec<Injected>),
     Stopped,
 }
@@ -34,7 +35,7 @@ pub(super) enum End {
 pub(super) struct Shrunk {
     /// The fewest faults with which a run has failed.
     pub(super) faults: Vec<Injected>,
-    /// The further runs with exactly these faults.
+    /// The number of additional runs with exactly these faults.
     pub(super) replays: u32,
     pub(super) replays_failed: u32,
     pub(super) end: End,
@@ -43,7 +44,7 @@ pub(super) struct Shrunk {
 pub(super) struct Shrinker<R> {
     rerun: R,
     runs: u32,
-    /// Its end is [`End::NotRepeated`] or [`End::Minimal`] as long as the search goes on.
+    /// The result so far. While shrinking continues, its `end` is [`End::NotRepeated`] or [`End::Minimal`].
     best: Shrunk,
 }
 
@@ -61,7 +62,7 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
                 rounds_max = SHRINK_UNSTEADY_ROUNDS_MAX;
             }
 
-            // A failure that cannot be repeated would use up all runs.
+            // Shrink only once the failure has been reproduced. Otherwise the attempts would waste all runs.
             if self.best.end == End::Minimal {
                 self.leave_out_parts().await?;
             }
@@ -69,7 +70,8 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
                 self.leave_out_shifts().await?;
             }
 
-            // A run without faults exposes a flaky command. With one fault, leaving it out has done that run.
+            // Run without faults to detect a flaky command. If one fault is left, `leave_out_parts` has already done
+            // so.
             if self.best.faults.len() > 1 || self.best.end == End::NotRepeated {
                 self.fails(Vec::new()).await?;
             }
@@ -85,7 +87,8 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
         while size > 1 {
             size = size.min(self.best.faults.len()).div_ceil(2);
 
-            // From the end: faults behind the failure are the likeliest not to matter, and they move no others.
+            // Start at the end: late faults are the least likely to matter, and removing them renumbers no earlier
+            // step.
             let mut end = self.best.faults.len();
             while end > 0 {
                 let start = end.saturating_sub(size);
@@ -98,7 +101,8 @@ impl<R: AsyncFnMut(Vec<Fault>) -> Result<Rerun>> Shrinker<R> {
         Ok(())
     }
 
-    /// Leaves out a fault that only adds steps, and so decides which steps the faults behind it hit.
+    /// Tries to remove a fault that matters only because it adds steps, and thus changes which steps the later faults
+    /// hit. The later faults are renumbered to compensate.
     async fn leave_out_shifts(&mut self) -> Result<()> {
         for index in 0..self.best.faults.len() {
             let mut tried = vec![shifted(self.plan(), index, 0, Reach::SameObject)];
@@ -155,7 +159,7 @@ enum Reach {
     AllObjects,
 }
 
-/// Removes one fault from a plan, and moves those behind it to earlier steps.
+/// Removes the fault at `index`, and moves the later faults within `reach` to steps that are `by` earlier.
 fn shifted(mut plan: Vec<Fault>, index: usize, by: u64, reach: Reach) -> Vec<Fault> {
     let removed = plan.remove(index);
     for fault in plan[index..].iter_mut().filter(|fault| reach == Reach::AllObjects || fault.object == removed.object) {

@@ -24,11 +24,12 @@ pub(super) struct Score {
     pub(super) tried_singles: usize,
     pub(super) known_pairs: usize,
     pub(super) tried_pairs: usize,
-    /// The tried plans whose step did not come, or belonged to an envtest suite itself.
+    /// The number of tried plans with a fault that was not injected, because its step never occurred or was an envtest
+    /// suite's own write.
     pub(super) missed: usize,
 
     pub(super) bugs: usize,
-    /// The findings that fail the search, with the bugs.
+    /// The number of findings that fail the search, including the bugs.
     pub(super) findings: usize,
     pub(super) suspicions: usize,
 }
@@ -99,18 +100,18 @@ impl Score {
             report::write_log(&log, flake, &[])?;
 
             let headline = format!("the test is flaky: it fails in {} without faults", pool.clean());
-            announce(&format!("{headline} ({}); see {}", evidence::last_words(flake), log.display()));
+            announce(&format!("{headline} ({}); see {}", evidence::failure_summary(flake), log.display()));
             return Ok(Outcome::new(Verdict::Failed, &headline, &evidence::describe(flake, &[])));
         }
-        if let Some(headline) = self.why_void(pool, ending.reason) {
+        if let Some(headline) = self.why_inconclusive(pool, ending.reason) {
             announce(&headline);
             return Ok(Outcome::new(Verdict::Failed, &headline, ""));
         }
         Ok(unsteadiness.map_or(Outcome::Passed, |headline| Outcome::new(Verdict::Suspicious, &headline, "")))
     }
 
-    /// Says why the search proves nothing, if that is so.
-    fn why_void(&self, pool: &Pool<'_>, reason: &str) -> Option<String> {
+    /// Returns the reason why the search is inconclusive, or `None` if it has tested enough.
+    fn why_inconclusive(&self, pool: &Pool<'_>, reason: &str) -> Option<String> {
         let kinds = &pool.test.faults;
         let wants_writes = kinds.is_empty() || kinds.iter().any(|kind| kind.class() == StepClass::Write);
         let has_missed_all_writes = wants_writes && !self.coverage.has_injected();

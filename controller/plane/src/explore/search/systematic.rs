@@ -1,8 +1,9 @@
-//! The search of `--explore`: each fault that fits a step of the program, and then pairs of them, within a time.
+//! The search of `--explore`. It tries each fault that applies to a step of the program, and then pairs of faults,
+//! until `--time` is over.
 //!
-//! Each plan is a trial: a run, and its investigation if it went wrong. Trials go on side by side, and their reruns
-//! queue for the pool's slots like any run. One bug often shows under many faults, so trials with the same symptom take
-//! turns, and the later ones refer to the first one's finding.
+//! Each plan gets a trial, which consists of one run and, if that goes wrong, the reruns that investigate it. Trials
+//! run concurrently, and their reruns queue for the pool's slots like any other run. Many faults often expose the same
+//! bug, so trials with the same symptom are investigated one at a time, and later trials refer to the earlier finding.
 
 use super::candidates::{self, Chooser, Partners};
 use super::coverage::Coverage;
@@ -31,7 +32,7 @@ use tokio::sync::{Mutex, SemaphorePermit};
 const ENVTEST_HINT: &str =
     "  If one of the suite's own requests has failed with this fault, the controller is not to blame.\n";
 
-/// Later runs without faults can show the same difference. The summary then names its place.
+/// The headline for a difference that later also appeared without faults. The summary reports its location.
 const EXPLAINED: &str = "differs only where runs without faults do, too";
 
 /// Returns the exit code.
@@ -75,7 +76,7 @@ fn prepare_report(folder: &Path, junit: &Path) -> Result<()> {
     std::fs::create_dir_all(folder).with_context(|| format!("create --report {}", folder.display()))?;
     replay_file::check_writable("--report", &folder.join("junit.xml"))?;
 
-    // An old report must not pass for this search's, however that ends.
+    // Overwrite any old report now, so that it cannot be mistaken for the result if this search is aborted.
     let unfinished = Outcome::new(Verdict::Failed, "the command is broken, or the search did not end", "");
     junit::write(junit, &[Case::without_faults(unfinished)])
 }
@@ -103,7 +104,7 @@ struct Search<'a> {
     has_blamed: Cell<bool>,
     score: RefCell<Score>,
     partners: RefCell<Vec<Partners>>,
-    /// By symptom. The trial that investigates a symptom holds its lock.
+    /// The latest finding for each symptom. A trial holds the symptom's lock while it investigates.
     precedents: RefCell<BTreeMap<String, Rc<Mutex<Option<Precedent>>>>>,
 }
 
@@ -112,7 +113,8 @@ struct Precedent {
     /// Such as "finding 2".
     label: String,
     verdict: Verdict,
-    /// Another fault may provoke a rare failure more reliably, so an unclear finding allows a few more.
+    /// How many more failures with this symptom will be investigated. It is positive only if the finding is unclear,
+    /// since a different fault may provoke a rare failure more reliably.
     investigations_left: usize,
 }
 
@@ -122,7 +124,7 @@ impl Search<'_> {
         let count = partners.iter().map(|partners| partners.seconds.len()).sum();
         self.score.borrow_mut().known_pairs = count;
 
-        // A bug that one fault shows would show in many pairs.
+        // Skip the pairs if a single fault already breaks the test: many of them would only find that bug again.
         if self.has_blamed.get() {
             return Ok(());
         }
@@ -141,7 +143,7 @@ impl Search<'_> {
             tokio::select! {
                 biased;
                 Some(ended) = trials.next() => {
-                    // The other workers must still end their processes.
+                    // Do not return yet: the other workers need time to stop their child processes.
                     if let Err(error) = ended {
                         self.pool.cancel();
                         result = result.and(Err(error));
