@@ -13,16 +13,16 @@ pub(crate) const OLD_LEADER_LOOK: Duration = Duration::from_millis(500);
 /// How long a migration waits for a leader to stop. A killed leader's lease lasts another 3 s.
 pub(crate) const MIGRATE_WAIT_MAX: Duration = Duration::from_secs(9);
 
-/// Unparsable objects that the controllers log by name at once; of the others they log the number.
+/// The most unparsable objects that the controllers log by name at once. The rest are only counted.
 pub(crate) const UNREADABLE_NAMED_MAX: usize = 10;
 
-/// A watcher that received nothing for so long checks the cluster's id.
+/// A watcher that received nothing for this long checks the cluster's id.
 pub(crate) const QUIET_MAX: Duration = Duration::from_secs(10);
 
 /// Batches of a watch that are processed in a row.
 pub(crate) const BATCHES_MAX: usize = 64;
 
-/// An election's lease. etcd grants no shorter one.
+/// The allowed TTLs of an election's lease. The lower bound is etcd's minimum.
 pub(crate) const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=3_600;
 
 /// Timeout of a request for the nodes' heartbeat.
@@ -37,16 +37,17 @@ pub(crate) const REVOKE_MAX: Duration = Duration::from_secs(2);
 /// Wait before a transaction with an unknown outcome is sent again; doubled each time.
 pub(crate) const UNKNOWN_RETRY_MIN: Duration = Duration::from_millis(50);
 
-/// The longest of these waits.
+/// The longest wait before a transaction with an unknown outcome is sent again.
 pub(crate) const UNKNOWN_RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// Pause in milliseconds after a transaction that the store did not execute.
 pub(crate) const FAILURE_REST_MS: u64 = 200;
 
-/// Wait before a part that has panicked starts again, and before such a reconcile is repeated.
+/// The wait before a component that panicked is restarted, or a reconcile that panicked is repeated.
 pub(crate) const PANIC_PAUSE: Duration = Duration::from_secs(1);
 
-/// After so many milliseconds behind the newest known revision, a replica writes a key to advance its cache.
+/// If a replica's cache lags the newest known revision for this many milliseconds, the replica writes a key to advance
+/// it.
 pub(crate) const BEHIND_MS_MAX: u64 = 1_000;
 
 /// Interval at which a role updates its gauges, in milliseconds.
@@ -55,7 +56,7 @@ pub(crate) const MEASURE_MS: u64 = 1_000;
 /// The controllers' plans in flight.
 pub(crate) const PLANS_MAX: usize = 32;
 
-/// Keys that the controllers reconcile in a row; then the lease may need its renewal.
+/// The most keys that the controllers reconcile in a row, so that the lease can be renewed in time.
 pub(crate) const KEYS_MAX: usize = 1_000;
 
 // Metrics, nodes, audits, and the control plane in memory.
@@ -75,7 +76,7 @@ pub const NODES_MAX: usize = 100_000;
 /// Labels in `--node-labels`.
 pub(crate) const NODE_LABELS_MAX: usize = 100;
 
-/// An audit without `--follow` fails if the store sends nothing for so long.
+/// An audit without `--follow` fails if the store sends nothing for this long.
 pub(crate) const AUDIT_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Bytes of a value that an audit shows.
@@ -99,7 +100,7 @@ pub(crate) const NODES_START_LOOK: Duration = Duration::from_millis(2);
 /// Interval at which the auditor checks the new revisions of the store in memory.
 pub(crate) const AUDIT_EVERY: Duration = Duration::from_millis(200);
 
-/// The store in memory keeps between so many revisions and twice as many.
+/// The store in memory keeps between this many revisions and twice as many.
 pub(crate) const REVISIONS_KEPT: i64 = 10_000;
 
 /// The stack of a thread: the parser of CEL recurses deeply.
@@ -113,10 +114,10 @@ pub(crate) const SHRINK_RUNS_MAX: u32 = 120;
 /// Rounds in a row without progress that end the shrinking, if every replay has failed.
 pub(crate) const SHRINK_ROUNDS_MAX: u32 = 2;
 
-/// Such rounds once a replay has passed. A run that passes then says little.
+/// Replaces [`SHRINK_ROUNDS_MAX`] once a replay has passed, since an unreliable failure needs more attempts.
 pub(crate) const SHRINK_UNSTEADY_ROUNDS_MAX: u32 = 8;
 
-/// A rerun is stopped when it has taken so many times as long as the failed run.
+/// A run is stopped when it has taken this many times as long as the calibration run or the failed seed.
 pub(crate) const RERUN_FACTOR_MAX: u32 = 10;
 
 /// No rerun is stopped before this time.
@@ -128,7 +129,7 @@ pub(crate) const EXPLORE_TIME: Duration = Duration::from_secs(600);
 /// The most runs at a time.
 pub(crate) const JOBS_MAX: i64 = 64;
 
-/// Runs that wait for `--patience` beside those. A further one keeps its place among `--jobs`.
+/// The most runs that wait out `--patience` without counting towards `--jobs`. Further waiting runs do count.
 pub(crate) const WAITING_RUNS_MAX: usize = 16;
 
 /// Runs that have started and are not judged yet. At this bound, a search starts no further one.
@@ -137,7 +138,7 @@ pub(crate) const TRIALS_MAX: usize = 256;
 /// Runs without faults on a real cluster.
 pub(crate) const REAL_CLEAN_RUNS: usize = 3;
 
-/// Runs with the faults that may follow them. The first one that goes wrong is the last.
+/// The most runs with faults on a real cluster. The replay ends at the first run that goes wrong.
 pub(crate) const REAL_REPLAYS_MAX: usize = 3;
 
 /// Runs without faults that follow the first one, side by side if that is allowed.
@@ -146,13 +147,13 @@ pub(crate) const CALIBRATION_RUNS: usize = 3;
 /// Runs without faults whose final objects differ are repeated with this multiple of `--settle`.
 pub(crate) const CALIBRATION_SETTLE_FACTOR: u32 = 4;
 
-/// The final states of so many runs without faults are always kept, to tell what is noise.
+/// The final states of this many runs without faults are always kept, to tell what is noise.
 pub(crate) const SAMPLES_MIN: usize = 1 + CALIBRATION_RUNS;
 
-/// Later states are kept if they differ, up to this number.
+/// The most final states that are kept. Beyond [`SAMPLES_MIN`], a state is kept only if it differs from the others.
 pub(crate) const SAMPLES_MAX: usize = 16;
 
-/// A search pairs a fault with at most so many of those that fit the steps behind it.
+/// The most later faults with which a search pairs one fault.
 pub(crate) const PARTNERS_MAX: usize = 200;
 
 /// Reruns of a failure in one round.
@@ -167,7 +168,7 @@ pub(crate) const INVESTIGATIONS_MAX: usize = 3;
 /// A fault is blamed if chance would explain the failures of its reruns with at most this probability.
 pub(crate) const CHANCE_MAX: f64 = 0.02;
 
-/// A run whose objects are as expected ends when they have not changed for so long.
+/// A run whose objects are as expected ends when they have not changed for this long.
 pub(crate) const EXPECTED_QUIET: Duration = Duration::from_millis(600);
 
 /// Objects that never stop changing are compared after `--settle` and this time.
@@ -179,10 +180,10 @@ pub(crate) const SETTLE_POLL: Duration = Duration::from_millis(100);
 /// Interval at which a run checks its operator's requests, and the processes that are left.
 pub(crate) const RUN_POLL: Duration = Duration::from_millis(50);
 
-/// An operator has started when it watches, and has sent no request for so long.
+/// An operator has started when it watches, and has sent no request for this long.
 pub(crate) const OPERATOR_QUIET: Duration = Duration::from_millis(300);
 
-/// An operator that is never idle has started so long after its first request.
+/// An operator that is never idle counts as started this long after its first request.
 pub(crate) const OPERATOR_BUSY_MAX: Duration = Duration::from_secs(2);
 
 /// An operator that sends no request within this time fails the run.
@@ -197,10 +198,10 @@ pub(crate) const OPERATOR_EXITS_MAX: usize = 30;
 /// Interval at which a search prints its progress.
 pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
-/// Of each output of a run in a worker, the last so many bytes are kept.
+/// The number of bytes that are kept from the end of a worker's stdout, and of its stderr.
 pub(crate) const OUTPUT_BYTES_MAX: u64 = 256 << 10;
 
-/// Lines of that output, and differences, that a finding shows; its log has the others.
+/// The most output lines, and the most differences, that a finding shows. Its log contains the rest.
 pub(crate) const LINES_SHOWN_MAX: usize = 8;
 
 /// Characters that a finding shows of a line or a value.
@@ -220,16 +221,16 @@ pub(crate) const FAULTS_SHOWN_MAX: usize = 10;
 /// Timeout of a command that asks a running control plane.
 pub(crate) const REMOTE_ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes of its response.
+/// The largest response that a command accepts from a running control plane.
 pub(crate) const REMOTE_BYTES_MAX: usize = 64 << 20;
 
 /// Members of the store in a `--data-dir`: as many as Mechi allows.
 pub(crate) const MEMBERS_MAX: i64 = 7;
 
-/// How long these members may take to start.
+/// How long the members in a `--data-dir` may take to start.
 pub(crate) const MEMBERS_START_MAX: Duration = Duration::from_secs(300);
 
-/// How long these members may take to stop.
+/// How long the members in a `--data-dir` may take to stop.
 pub(crate) const MEMBERS_STOP_MAX: Duration = Duration::from_secs(60);
 
 /// Interval at which a start checks whether the members of an earlier start have stopped.
@@ -247,5 +248,5 @@ pub(crate) const DURABLE_STORE_LOOK: Duration = Duration::from_secs(1);
 /// How long a start on a real store waits for the simulated nodes.
 pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Columns to which `failing` pads a reason; a longer one pushes only its own next step to the right.
+/// The maximum width of the reason column of `mechi-control failing`. A longer reason misaligns only its own row.
 pub(crate) const REASON_COLUMNS_MAX: usize = 80;

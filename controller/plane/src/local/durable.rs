@@ -136,7 +136,8 @@ async fn wait_for_nodes(kv: &Etcd, nodes: &Nodes, identity: &str) -> Result<(), 
     Ok(())
 }
 
-/// Compacts the revisions that are at least one interval old. Several processes may do so: each keeps an interval.
+/// Compacts the revisions that are at least one interval old. This is safe in several processes at once, since each
+/// leaves the last interval of history intact.
 async fn compact_history(kv: Etcd, interval: Duration) {
     loop {
         // Any read returns the current revision.

@@ -94,7 +94,7 @@ impl DataDir {
             format!("another `mechi-control up` uses {shown}; a second API server takes its --endpoints instead")
         })?;
 
-        // A new store would silently be another cluster.
+        // Creating a new store here would silently replace the cluster with an empty one.
         let had_store = path.join(ADDRESS).try_exists()?;
         if had_store && !has_store {
             let missing = if store.exists() { store.join(PLAN) } else { store };

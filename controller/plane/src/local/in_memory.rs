@@ -26,7 +26,7 @@ pub(crate) struct Plane {
     pub(crate) kv: Local,
     history: History,
     pub(crate) tasks: JoinSet<()>,
-    /// The roles would take the end of this channel for the order to stop.
+    /// Keeps the stop channel open, since the roles stop when it closes.
     _running: watch::Sender<bool>,
 }
 

@@ -109,7 +109,7 @@ fn split_endpoints(list: &str) -> Vec<String> {
     paths.map(|path| format!("unix://{path}")).collect()
 }
 
-/// Replaces the TCP peer URLs that a folder of version 0.2.0 has with sockets.
+/// Replaces TCP peer URLs with Unix sockets, in a store that version 0.2.0 created.
 ///
 /// A running member has done this itself. For a member that is down, the leader would go on sending its log to the old
 /// port, on which any user can listen.

@@ -121,7 +121,7 @@ fn padded(cell: &str, width: usize) -> String {
     cell.to_owned() + &" ".repeat(width.saturating_sub(cell.chars().count()))
 }
 
-/// Replaces control characters, so that a controller's message or a pod's log cannot steer the terminal.
+/// Replaces control characters, so that a controller's message or a pod's log cannot inject terminal escape sequences.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

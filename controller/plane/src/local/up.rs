@@ -146,7 +146,7 @@ impl Up {
         Ok(true)
     }
 
-    /// Chooses the API's address. A `--data-dir` keeps that of its last start, so that old kubeconfigs work.
+    /// Chooses the API's address. With `--data-dir`, the last start's address is reused, so that old kubeconfigs work.
     fn listen_address(&self, folder: Option<&DataDir>) -> Result<SocketAddr> {
         let address = match (self.listen, folder) {
             (Some(given), _) => given,

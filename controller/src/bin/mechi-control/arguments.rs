@@ -121,7 +121,7 @@ impl Command {
             Self::Run(arguments) => Some(&mut arguments.store),
             Self::Audit { store, .. } => Some(store),
             Self::Nodes(arguments) => Some(&mut arguments.store),
-            // Only the flag, not a variable, takes `up` out of memory.
+            // `up` uses an external store only if `--endpoints` is given as a flag, not as a variable.
             Self::Up(up) if up.store.has_endpoints() => Some(&mut up.store),
             Self::Migrate(migrate) => Some(&mut migrate.store),
             _ => None,

@@ -15,7 +15,7 @@ unsafe extern "C" {
     fn mi_option_set(option: c_int, value: c_long);
 }
 
-/// Returns freed pages at once.
+/// Configures the allocator to return freed pages to the system at once.
 pub(crate) fn keep_small() {
     // SAFETY: the function takes two numbers, stores the second under the first, which is in range, and is called
     // before there is a second thread.
