@@ -15,7 +15,7 @@ impl fmt::Display for Injected {
             StepClass::Read => "read",
         };
 
-        // The name of an object must not steer the terminal.
+        // Replace control characters, so that a name cannot inject terminal escape sequences.
         let object = self.fault.object.replace(char::is_control, " ");
         let step = format!("{nth}{} {noun} of {object} ({})", ordinal_suffix(nth), self.step);
 

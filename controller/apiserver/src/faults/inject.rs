@@ -24,7 +24,7 @@ pub(crate) trait Cluster: Sync {
     /// Gives a stored object a new resource version, and keeps its content. Returns false if it has changed meanwhile.
     fn rewrite(&self, call: &Call, stored: &Value) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Has a node die, for good unless there is a `duration`.
+    /// Kills a node. It returns after `duration`, or never if that is `None`.
     fn fail_node(&self, name: &str, duration: Option<Duration>);
 }
 
@@ -51,7 +51,7 @@ impl Faults {
             return Ok(());
         }
         if self.program == Program::Suite {
-            // Nothing tells the reads of a suite's controller from its assertions, so none may fail.
+            // The controller's reads cannot be distinguished from the suite's assertions, so no read gets a fault.
             self.note_read_of_suite(call, verb);
             return Ok(());
         }
@@ -178,7 +178,8 @@ impl Faults {
         }
     }
 
-    /// Brings about the cause of a write's fault. Returns false if this write must not get the fault after all.
+    /// Checks whether this write can get the fault, and returns false if not. For a conflict, it also rewrites the
+    /// object so that the write's resource version is stale.
     async fn prepare(
         &self,
         cluster: &impl Cluster,
@@ -195,7 +196,8 @@ impl Faults {
             return Ok(true);
         }
 
-        // Other users must not see a write, and get conflicts of their own, where the program would change nothing.
+        // Cause a conflict only if the program's write would change the object. Otherwise our rewrite would expose
+        // other users to a change, and to conflicts, that they would not see without the fault.
         let would_change = stored.text(VERSION) == expected_version(write) && asks_for_change(call, write, stored);
         Ok(would_change && cluster.rewrite(call, stored).await?)
     }
@@ -220,7 +222,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Has the operator killed, and returns the response that it will not read.
+    /// Asks the test bed to kill the operator, and returns an error response after allowing time for that.
     async fn kill_operator(&self) -> Status {
         self.crash.notify_one();
         sleep(FAULT_CRASH_MAX).await;

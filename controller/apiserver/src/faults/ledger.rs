@@ -23,7 +23,7 @@ pub(super) struct Ledger {
 /// The requests of the program under test so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
-    /// All that named a resource.
+    /// The number of requests for any resource.
     pub all: u64,
     /// The watches among them.
     pub watches: u64,
@@ -34,7 +34,8 @@ struct Counter {
     steps: HashMap<StepClass, u64>,
     /// The revision of the last event.
     revision: Revision,
-    /// The faults at that revision by uid, for the other watches. Several objects with one prefix can share a revision.
+    /// The fault chosen for each event at `revision`, by the object's uid, so that other watches get the same fault.
+    /// There can be several events, because objects with the same `generateName` share a counter.
     chosen: HashMap<String, Option<Kind>>,
 }
 
@@ -81,7 +82,8 @@ impl Ledger {
         self.record(step, fault)
     }
 
-    /// Counts a write, and returns its index in the trace. The caller records the fault, which cannot always be caused.
+    /// Counts a write, and returns its index in the trace and its planned fault. Recording the fault is left to the
+    /// caller, since injecting it may turn out to be impossible.
     pub(super) fn decide_write(
         &mut self,
         plan: &Plan,

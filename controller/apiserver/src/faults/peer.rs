@@ -23,7 +23,8 @@ impl Peer {
 }
 
 impl Faults {
-    /// Waits until a restart closes this connection. One that another user shares stays open.
+    /// Completes when the fault `restart` should close this connection. A connection that another user shares stays
+    /// open.
     pub(crate) fn restart_of(&self, peer: Arc<Peer>) -> impl Future<Output = ()> + use<> {
         let mut restarts = self.restarts.subscribe();
         async move {

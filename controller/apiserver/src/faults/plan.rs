@@ -1,14 +1,15 @@
 //! Plans, and the faults that fit each step.
 //!
-//! A seed picks a fault by its position among those that fit. To keep the meaning of released seeds, a new kind goes to
-//! the end of the `named` kinds, and a new sort of step gets no released kind from a seed.
+//! A seed picks a fault by its index among the kinds that apply to a step. Seeds must inject the same faults as in
+//! released versions. So append a new kind to the `named` list, and for a new type of step, put the existing kinds in
+//! `unseeded`.
 
 use super::{Kind, StepClass};
 use crate::limits::FAULT_STEPS_MAX;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-/// A seed gives a fault to one of so many steps.
+/// On average, a seed injects a fault at one in this many steps.
 const STEPS_PER_FAULT: u8 = 4;
 
 /// A fault at one step of an object.
@@ -40,7 +41,7 @@ pub enum Plan {
     Seeded {
         /// Decides the steps and their faults.
         seed: u64,
-        /// Without any, the default kinds.
+        /// The kinds of faults to inject. If empty, the default kinds are used.
         kinds: Vec<Kind>,
     },
     /// These faults, as far as their steps are reached.
@@ -52,7 +53,7 @@ pub enum Plan {
 pub enum Program {
     /// Inside the test's command, as [`TESTED_USER`](super::TESTED_USER).
     Command,
-    /// As that user, in a process that the test bed can kill.
+    /// As the tested user, in a separate process that the test bed can kill.
     Operator,
     /// Inside an envtest suite, whose assertions share its user and its connections.
     Suite,
@@ -63,7 +64,7 @@ pub(super) struct Fitting {
     pub(super) class: StepClass,
     /// A seed injects these by default.
     usual: Vec<Kind>,
-    /// A seed injects these only if it names them.
+    /// A seed injects these only if `--faults` names them.
     named: Vec<Kind>,
     /// No seed injects these.
     unseeded: Vec<Kind>,
@@ -120,7 +121,7 @@ impl Fitting {
 }
 
 impl Plan {
-    /// A plan without faults. Unlike no plan, it has the steps counted and traced.
+    /// A plan without faults. Steps are still counted and traced, which they are not if there is no plan at all.
     pub const CLEAN: Self = Self::Listed(Vec::new());
 
     /// The faults that it names; none for a seed.

@@ -1,7 +1,9 @@
-//! Tells the writes of an envtest suite's controller from the suite's own, although both share one client.
+//! Decides whether a write comes from an envtest suite's controller or from its test code, although both share one
+//! client.
 //!
-//! The server holds the write in question, and all later ones. A suite that waits for its controller keeps polling, and
-//! one that waits for its own write is silent. A controller may read, too, but falls silent at its next write.
+//! The server holds back the write and all later writes, and observes the reads. If the write is the controller's, the
+//! test code keeps polling for the result. If it is the test code's, that code is blocked and sends nothing. The
+//! controller may also read, but only until it blocks on its next write.
 
 use crate::limits::{FAULT_DELAY, FAULT_OBJECTS_MAX, SUITE_POLL_MAX};
 use std::collections::BTreeSet;

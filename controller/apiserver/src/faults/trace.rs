@@ -42,7 +42,7 @@ pub struct Step {
     pub is_change: bool,
     /// The faults that could have hit it.
     pub fits: Vec<Kind>,
-    /// The fault that did.
+    /// The fault that was injected at this step.
     pub fault: Option<Kind>,
 }
 
@@ -71,7 +71,7 @@ impl Step {
 /// Why a search cannot give a fault to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Exemption {
-    /// Its object is an Event or a Lease. Both follow the clock, so their steps differ from run to run.
+    /// Its object is an Event or a Lease. Their writes depend on timing, so their steps differ from run to run.
     EventOrLease,
     /// It changes nothing.
     DryRun,

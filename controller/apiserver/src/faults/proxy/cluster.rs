@@ -89,8 +89,8 @@ impl Cluster for RealCluster {
         self.get(&path_of(call, &call.name)).await
     }
 
-    /// Adds a field manager, since Kubernetes drops a write that changes nothing. A label or an annotation would be
-    /// copied by controllers, and could raise the generation.
+    /// Forces a new resource version by adding a `managedFields` entry, since Kubernetes ignores a write that changes
+    /// nothing. A label or an annotation would be copied by controllers, and could raise the generation.
     async fn rewrite(&self, call: &Call, stored: &Value) -> Result<bool> {
         let version = stored.text(VERSION);
         let mut managers = stored.items("metadata.managedFields").to_vec();
@@ -131,7 +131,7 @@ pub(super) fn outcome(response: &Response<Bytes>) -> Result<(u16, Value)> {
         return Ok((code.as_u16(), body));
     }
 
-    // The server's message must not steer the terminal.
+    // Replace control characters, so that the server's message cannot inject terminal escape sequences.
     let message = format!("{code}: {}", body.text("message").replace(char::is_control, " "));
     Err(Status::new(code.as_u16(), body.text("reason"), message))
 }

@@ -1,9 +1,10 @@
 //! Records which objects a replay writes on a real cluster, reads them for the comparison, and cleans up.
 //!
-//! Each run must start from the same state, but the cluster may hold other people's objects. So the cleanup deletes an
-//! object only if the cluster has answered a request of the run with 201, and only while it has that response's uid.
-//! The operator has stopped by then, so the cleanup removes the finalizers that the run has added. It waits for all
-//! others, unless the cluster has no controller manager.
+//! Each run must start from the same state, but the cluster may hold other people's objects. So the cleanup sends a
+//! delete only for an object whose creation the cluster confirmed to the run with 201, and only if its uid is
+//! unchanged. Kubernetes may then delete more: the contents of a namespace, the objects of a CRD, and dependents. The
+//! operator has stopped by then, so the cleanup removes the finalizers that the run added. It waits for other
+//! finalizers to be removed, unless the cluster has no controller manager.
 
 use super::cluster::{RealCluster, outcome, path_of};
 use crate::call::Call;
@@ -23,7 +24,7 @@ use tokio::sync::RwLock;
 
 const FINALIZERS: &str = "metadata.finalizers";
 
-/// A controller manager creates this object at its start.
+/// The controller manager creates this ServiceAccount, so we assume that a cluster without it has no controllers.
 const DEFAULT_ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
 
 #[derive(Default)]
@@ -168,7 +169,8 @@ impl RealCluster {
         Ok(())
     }
 
-    /// Takes the next step towards the end of an object.
+    /// Takes the next step in deleting an object: requests the deletion, or removes finalizers that would block it
+    /// forever.
     async fn advance_deletion(&self, entry: &Entry, uid: &str, has_controllers: bool) -> Result<Deletion> {
         let object = self.get(&entry.path).await?;
         let Some(mut object) = object.filter(|object| object.text("metadata.uid") == uid) else {

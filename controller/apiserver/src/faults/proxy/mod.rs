@@ -74,7 +74,7 @@ impl Proxy {
         format!("{user}.{}", self.secret)
     }
 
-    /// A kubeconfig for one of these users.
+    /// A kubeconfig for [`TESTED_USER`] or [`OBSERVER`].
     pub fn kubeconfig(&self, address: SocketAddr, user: &str) -> String {
         self.credentials.kubeconfig(address, user, &self.token(user))
     }
@@ -108,7 +108,7 @@ impl Proxy {
         let Ok(Ok(stream)) = timeout(HANDSHAKE_MAX, tls.accept(stream)).await else { return };
 
         let peer = Arc::new(Peer::default());
-        let restart = self.faults.restart_of(peer.clone());
+        let closed_by_fault = self.faults.restart_of(peer.clone());
         let service = service_fn(|mut request: Request<hyper::body::Incoming>| {
             request.extensions_mut().insert(peer.clone());
             let proxy = self.clone();
@@ -118,7 +118,7 @@ impl Proxy {
         let http = auto::Builder::new(TokioExecutor::new());
         tokio::select! {
             _ = http.serve_connection(TokioIo::new(stream), service) => {}
-            () = restart => {}
+            () = closed_by_fault => {}
         }
     }
 
@@ -158,7 +158,7 @@ impl Proxy {
     }
 
     fn authenticate(&self, headers: &HeaderMap) -> Result<&'static str> {
-        // The time of a comparison of hashes tells nothing about the token.
+        // Compare hashes instead of tokens, to prevent timing attacks.
         let hash = |text: &str| digest(&SHA256, text.as_bytes());
         let shown = hash(header(headers, "authorization"));
 
@@ -181,25 +181,26 @@ fn parse_call(head: &Parts, user: &str) -> Option<(Call, String)> {
         return None;
     }
 
-    // The path tells enough about a resource that Mechi does not know.
-    let named = Resource {
+    // If the resource is not built in, derive its description from the path.
+    let from_path = Resource {
         group: access.group.to_owned(),
         version: version.to_owned(),
         plural: access.resource.to_owned(),
         is_namespaced: !access.namespace.is_empty(),
         ..Resource::default()
     };
-    let builtin = resources::find_builtin(&named.qualified()).filter(|builtin| builtin.version == version);
+    let builtin = resources::find_builtin(&from_path.qualified()).filter(|builtin| builtin.version == version);
     let call = Call {
         subresource: access.subresource.to_owned(),
         user: User::administrator(user),
         query,
-        ..Call::own(builtin.unwrap_or_else(|| Arc::new(named)), access.namespace, access.name)
+        ..Call::own(builtin.unwrap_or_else(|| Arc::new(from_path)), access.namespace, access.name)
     };
     Some((call, access.verb.to_owned()))
 }
 
-/// Decodes a write for the hooks. The real server judges the body, so one that Mechi cannot read counts as empty.
+/// Decodes a write for the fault hooks. Validation is left to the real server, so a body that Mechi cannot decode is
+/// treated as empty.
 fn decode_leniently(call: &mut Call, verb: &str, headers: &HeaderMap, body: &[u8]) -> Write {
     let media_type = header(headers, "content-type").split(';').next().unwrap_or_default().trim();
     let verb = if verb == "deletecollection" { "delete" } else { verb };

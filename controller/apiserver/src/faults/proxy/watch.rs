@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 struct Watch {
     proxy: Arc<Proxy>,
     call: Call,
-    /// Events up to this revision only list the existing objects. As on Mechi, they are no steps.
+    /// Events up to this revision only list the existing objects. As on Mechi's server, they do not count as steps.
     listed_through: Revision,
     /// Leads to the body of the response.
     lines: mpsc::Sender<Vec<u8>>,
