@@ -11,6 +11,7 @@
 //! | search for an operator's bugs | `explore` |
 //! | log, measure and bound all that | `log`, `panics`, `metrics`, `http`, `address`, `limits` |
 #![allow(missing_docs, reason = "clap would print the comment of a struct of flags as help")]
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
 pub mod address;
 pub mod limits;

@@ -1,4 +1,5 @@
 //! `mechi-control`: the command line of the control plane. `mechi-plane` and `mechi-node` do the work.
+#![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
 mod memory;
 mod signals;
