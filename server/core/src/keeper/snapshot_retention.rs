@@ -35,7 +35,7 @@ impl<D: Disk> Keeper<D> {
 
         // After a downgrade, the older version could not read a snapshot of a higher level.
         self.snapshots.retain(|older| older.meta.feature_level <= manifest.meta.feature_level);
-        // A repair may have rewritten the newest snapshot at the same index. Do not list it twice.
+        // The newest snapshot may have been rewritten at the same index. Do not list it twice.
         self.snapshots.retain(|older| older.index() < manifest.index());
         self.snapshots.push(manifest);
         let kept_count = if has_room && !is_repair { 2 } else { 1 };

@@ -73,17 +73,32 @@ impl<D: Disk> Keeper<D> {
     }
 
     fn is_snapshot_due(&self, host: &impl Host, usage: &Usage, awaited: Index) -> bool {
-        // Only a repair takes a second snapshot at the same index.
         if usage.applied > 0 && self.repairs.is_due(usage.applied) {
             return true;
         }
         let newest = self.snapshot_index();
         if usage.applied <= newest {
-            return false;
+            return usage.applied == newest && self.should_shrink_newest(host, usage);
         }
 
         let is_needed = awaited.max(usage.downgraded_at) > newest || self.is_peer_waiting();
         is_needed || self.is_log_long(host, usage) || self.frees_idle_log(host, usage) || self.frees_space(host, usage)
+    }
+
+    /// Whether to write the newest snapshot again at its index, without the revisions that were swept since.
+    ///
+    /// These revisions may keep the snapshot from fitting on this disk or a peer's. A member without room refuses
+    /// puts, so no further entry may ever come that would allow a snapshot at a higher index.
+    fn should_shrink_newest(&self, host: &impl Host, usage: &Usage) -> bool {
+        let Some(newest) = self.snapshots.last() else { return false };
+        let is_for_peer = self.snapshotting.needed_by_peer == newest.index();
+        let does_size_matter = is_for_peer || usage.pressure != Pressure::None;
+        if !does_size_matter || usage.unreclaimed_bytes > 0 {
+            return false;
+        }
+
+        let swept_bytes = newest.tally.bytes.saturating_sub(host.state().mvcc.tally().bytes);
+        swept_bytes > usage.live_bytes / TIGHT_DELETED_FRACTION
     }
 
     /// Whether the WAL has grown enough for a snapshot.

@@ -251,3 +251,21 @@ fn a_program_that_is_about_to_fill_the_disk_gets_no_ballast() {
     member.run_seconds(&mut keeper, 3);
     assert_eq!(keeper.snapshot_index(), 1, "the work gets the ballast once the program has stopped");
 }
+
+#[test]
+fn a_snapshot_for_a_peer_loses_its_compacted_revisions_without_a_further_entry() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    for _ in 0..20 {
+        member.put();
+    }
+    member.oldest_view.set(2);
+    member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
+    keeper.want_snapshot(&member);
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshots()[0].tally.records, 20);
+
+    member.oldest_view.set(i64::MAX);
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 21);
+    assert_eq!(keeper.snapshots()[0].tally.records, 1);
+}
