@@ -211,6 +211,7 @@ impl Options {
 
     /// The keeper's thresholds, scaled to this run's data and time.
     pub(crate) fn keeper_policy(&self) -> Policy {
+        let wal_ballast = self.segment_bytes + self.first_segment_reserve();
         let election_timeout = Duration::from_micros(self.election_us());
         let spare = self.segment_bytes + self.clients * self.value_bytes + (16 << 10);
 
@@ -232,10 +233,18 @@ impl Options {
             store_spare_bytes: STORE_SPARE_BYTES,
             // Allow one transaction per client, with two values and two sectors (1,024 bytes) for its WAL batch.
             upkeep_bytes: 2 * self.segment_bytes + self.clients * (2 * self.value_bytes + 1_024) + (16 << 10),
-            ballast_bytes: (self.segment_bytes + 2 * STORE_SPARE_BYTES, self.segment_bytes + (64 << 10)),
+            ballast_bytes: (wal_ballast + 2 * STORE_SPARE_BYTES, wal_ballast + (64 << 10)),
             patience: election_timeout * 2,
             ..Policy::default()
         }
+    }
+
+    /// The room that a small disk keeps for the first WAL segment of a start.
+    ///
+    /// The server needs no such reserve, because its first segment is smaller than the database's spare bytes. Here
+    /// every segment has the full size.
+    pub(crate) fn first_segment_reserve(&self) -> u64 {
+        if self.disk_size_factors.is_empty() { 0 } else { self.segment_bytes }
     }
 
     /// The size of a member's disk, if it has one.

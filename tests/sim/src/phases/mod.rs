@@ -23,6 +23,9 @@ const OK_PERCENT_MIN: u64 = 60;
 /// The load may last this many election timeouts for each fault that the options ask for.
 const ELECTION_TIMEOUTS_PER_FAULT_MAX: u64 = 8;
 
+/// The load may last this many times longer on small disks, where members slow writes down on purpose.
+const SMALL_DISK_SLOWDOWN_MAX: u64 = 3;
+
 /// Runs a simulation to its end, or to its first violation.
 pub(crate) fn run(world: &mut World) -> Checked {
     run_load(world)?;
@@ -51,7 +54,8 @@ pub(crate) fn run(world: &mut World) -> Checked {
 /// Runs clients and faults until the run has had enough operations and faults. V4: this must finish by a deadline.
 fn run_load(world: &mut World) -> Checked {
     let election_timeout = world.options.election_us();
-    let deadline = world.options.faults * election_timeout * ELECTION_TIMEOUTS_PER_FAULT_MAX;
+    let slowdown = if world.options.disk_size_factors.is_empty() { 1 } else { SMALL_DISK_SLOWDOWN_MAX };
+    let deadline = world.options.faults * election_timeout * ELECTION_TIMEOUTS_PER_FAULT_MAX * slowdown;
 
     while needs_more_load(world) && !world.plan.is_over(world.now) {
         world.run_for(election_timeout)?;

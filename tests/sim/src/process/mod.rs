@@ -41,7 +41,7 @@ pub(crate) struct Process {
     id: u64,
     /// The number of this start, as the WAL counts it.
     pub(crate) boot: u64,
-    options: Options,
+    pub(crate) options: Options,
 
     pub(crate) core: Member,
     requests: requests::PendingRequests,

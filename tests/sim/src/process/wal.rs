@@ -126,13 +126,17 @@ impl Process {
         let batch = self.wal_stage.take_batch();
 
         let mut result = self.wal.append(&batch.records);
-        if matches!(result, Err(Error::Full(_))) && !self.space.is_shared() {
-            return Err(format!("D7: {} has filled its own disk, and its WAL waits", self.id));
-        }
+        let needs_ballast = matches!(result, Err(Error::Full(_)));
         // Release the ballast piece by piece, until the batch fits.
         while matches!(result, Err(Error::Full(_))) && self.space.ballast_bytes() > 0 {
             self.space.resize_ballast(&self.disk, self.space.ballast_bytes().saturating_sub(STORE_SPARE_BYTES));
             result = self.wal.append(&batch.records);
+        }
+
+        // A member that is short of room may use its ballast for deletes, and for entries that the quorum needs.
+        let is_overdrawn = matches!(result, Err(Error::Full(_))) || (needs_ballast && !self.is_short_of_space());
+        if is_overdrawn && !self.space.is_shared() {
+            return Err(format!("D7: {} has filled its own disk, and its WAL waits", self.id));
         }
 
         match result {

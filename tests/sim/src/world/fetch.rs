@@ -53,12 +53,14 @@ impl Fetch {
         Self { source, index, manifest: None, fetched_chunks: 0 }
     }
 
-    /// Makes room for the rest of the snapshot and for its database. Returns whether there is enough.
+    /// Makes room for the rest of the snapshot, its database, and the WAL segment of the next start. Returns whether
+    /// there is enough.
     pub(super) fn make_room(&self, source: &Process, receiver: &Machine) -> bool {
         let Some(manifest) = self.manifest.as_ref().or(source.snapshot_at(self.index)) else { return true };
 
         let missing = manifest.chunks[self.fetched_chunks..].iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
-        let needed = bytes_to_install(manifest.bytes(), missing, receiver.space.database_bytes()) + STORE_SPARE_BYTES;
+        let reserve = STORE_SPARE_BYTES + source.options.first_segment_reserve();
+        let needed = bytes_to_install(manifest.bytes(), missing, receiver.space.database_bytes()) + reserve;
         receiver.space.make_room(&receiver.disk, needed)
     }
 

@@ -47,11 +47,12 @@ impl World {
         Ok(())
     }
 
-    /// Whether another voter is healthy, and holds the entries up to `index`.
+    /// Whether another voter is healthy, has room on its disk, and holds the entries up to `index`.
     fn has_successor(&self, avoider: u64, index: Index) -> bool {
         let other_voters = self.raft.configuration().voters.iter().filter(|voter| voter.0 != avoider);
         let mut nodes = other_voters.map(|voter| &self.nodes[&voter.0]);
-        nodes.any(|node| is_healthy(node) && node.machine.wal_model.durable.last_index() >= index)
+        let has_room = |node: &Node| node.process.as_ref().is_some_and(|process| !process.is_short_of_space());
+        nodes.any(|node| is_healthy(node) && has_room(node) && node.machine.wal_model.durable.last_index() >= index)
     }
 }
 
