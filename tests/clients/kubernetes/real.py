@@ -75,6 +75,8 @@ def control_plane(home: Path, store_flags: str, elects: bool = False, controller
             --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1""",
         )
         cluster.programs[0].until("the API server starts", lambda: cluster.exists("ns/default"))
+        # kube-controller-manager exits if it has to wait for this for 10 s.
+        cluster.programs[0].until("the API server is healthy", lambda: cluster.exists("--raw /healthz"))
         schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
         spec = {"group": "example.com", "scope": "Namespaced", "names": {"kind": "Widget", "plural": "widgets"}}
         spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]

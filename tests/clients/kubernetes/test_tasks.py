@@ -94,6 +94,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         certificate = (f"{real}/apiserver.crt", f"{real}/apiserver.key")
         kubernetes = Client(f"https://127.0.0.1:{cluster.port}", f"{real}/ca.crt", cert=certificate)
         eventually("Mechi has its StorageClass", lambda: mechi.items(CLASSES))
+        cluster.programs[1].until("the controllers run", lambda: cluster.exists("serviceaccount/default"))
         with standing_in(kubernetes, mechi):
             yield Pair(Side(mechi, own, plane.kubeconfig), Side(kubernetes, real, real / "kubeconfig"))
 
