@@ -109,13 +109,20 @@ fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>) -> Ch
         }
         world.run_for(world.options.latency.max)?;
     }
+
+    // A leader that is handing over refuses the change. Let the handover end.
+    let is_refused = world.operation(op).outcome == Some(Outcome::Refused(Error::NotLeader));
+    if is_refused {
+        world.run_for(world.options.election_us())?;
+    }
     let interval = world.options.election_us() / 4;
     wait_until(world, interval, "V3: not settled after a membership change", members_agree)?;
 
-    // A change of leader excuses an unknown outcome. It can happen even without faults, because a throttled leader
-    // transfers its leadership.
+    // A change of leader excuses a refusal or an unknown outcome. It can happen even without faults, because a
+    // throttled leader transfers its leadership.
     let change = world.operation(op);
-    let is_interrupted = change.outcome == Some(Outcome::Unknown) && world.raft.leader_count() > leaders_before;
+    let has_new_leader = world.raft.leader_count() > leaders_before;
+    let is_interrupted = has_new_leader && (is_refused || change.outcome == Some(Outcome::Unknown));
     if !change.is_ok() && !is_interrupted {
         return Err(format!("V3: {:?} after healing: {:?}", change.request, change.outcome));
     }
