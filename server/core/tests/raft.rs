@@ -123,6 +123,10 @@ impl Runner for Script {
             "stop-avoiding" => net.restart_avoiding(number()?.ok_or("stop-avoiding MEMBER")?, false),
             "short" => net.set_short(number()?.ok_or("short MEMBER")?, true),
             "make-room" => net.set_short(number()?.ok_or("make-room MEMBER")?, false),
+            "room" => {
+                let usage = "room MEMBER USABLE SNAPSHOT";
+                net.set_room(number()?.ok_or(usage)?, number()?.ok_or(usage)?, number()?.ok_or(usage)?);
+            }
             "crash" => net.crash(number()?.ok_or("crash MEMBER")?),
             other => return Err(format!("unknown command {other}").into()),
         }

@@ -261,6 +261,14 @@ impl Node {
             follower.matched = progress.matched;
             follower.stalled_since = now;
         }
+
+        // A follower with little data may have room for growth, but not for the snapshot that it needs first.
+        let is_stalled =
+            now.0 >= follower.stalled_since.0 + STALLED_ELECTION_TIMEOUTS * self.config.election_timeout_ms();
+        let fits_all_data = follower.usable >= self.rooms.own.snapshot.saturating_mul(DISK_COPIES);
+        if is_stalled && !fits_all_data && response.reject_hint != UNLIMITED {
+            follower.limit = None;
+        }
         self.judge_quorum();
     }
 

@@ -182,6 +182,11 @@ impl Net {
         self.replica(id).set_room(if is_short { short } else { Room::default() });
     }
 
+    /// Lets a member's keeper report room for growth, with these `usable` bytes and this size of a `snapshot`.
+    pub(crate) fn set_room(&mut self, id: u64, usable: u64, snapshot: u64) {
+        self.replica(id).set_room(Room { growth: usable, usable, snapshot, ..Room::default() });
+    }
+
     /// Tells a member what became of a snapshot that it offered.
     pub(crate) fn snapshot_sent(&mut self, id: u64, to: u64, ok: bool) {
         self.replica(id).snapshot_sent(MemberId(to), ok);
