@@ -7,6 +7,7 @@ which can lose its request while TLS 1.3 session tickets arrive.
 import asyncio
 import json
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -115,7 +116,9 @@ def test_lists_beyond_the_memory_limit_are_served_beside_unread_ones_that_hold_l
         listed = post(port, "kv/range", EVERYTHING).json()
         assert [kv["value"] for kv in listed["kvs"]] == ["AAAA" * 333_333] * 20 and listed["count"] == "20"
         assert 0 < unsent_megabytes() < 12
-        assert all(response.json() == listed for response in unread)
+        # A list expires if it stays unread for a minute, so none waits for the others.
+        with ThreadPoolExecutor(len(unread)) as pool:
+            assert all(pool.map(lambda response: response.json() == listed, unread))
         txn = post(port, "kv/txn", f'{{"success":[{{"request_range":{EVERYTHING}}}]}}').json()
         assert txn["responses"][0]["response_range"]["kvs"] == listed["kvs"]
         assert post(port, "kv/deleterange", EVERYTHING).json()["prev_kvs"] == listed["kvs"]

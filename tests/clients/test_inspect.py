@@ -362,11 +362,11 @@ def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_
             browser.open(next(links))
             browser.shows("#members", "m1", "m2", "m3", "leader", "follower", "No continuous backups")
             browser.shows("#largest", "/registry/pods/")
-            browser.shows("#latency", "p99")
+            reading = ["--user=app:app", "get", "/app/", "-wjson"]
+            eventually("a latency is shown", lambda: mechictl(first, *reading) and "p99" in browser.text("#latency"))
             browser.press("2")
             browser.shows("#sizes", "in 5 keys", *ODD.values())
             browser.press("3")
-            reading = ["--user=app:app", "get", "/app/", "-wjson"]
             eventually("the client is shown", lambda: mechictl(first, *reading) and "app@" in browser.text("#users"))
             browser.press("4")
             browser.shows("#entries", "/")

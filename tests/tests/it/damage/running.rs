@@ -65,7 +65,15 @@ fn a_deleted_generation_and_a_damaged_checkpoint_are_repaired_without_a_rebuild(
         let (store, before) = (single.server.data_dir().join(STORE_DIR), all(&single.server).await);
         scrubbed(&single.server).await;
         match harm {
-            Some(harm) => harm.apply(&store.join("checkpoint")),
+            // The snapshot of an idle member writes a new checkpoint, which can replace the damaged one unnoticed.
+            Some(harm) => {
+                until("the scrubber sees the damage", async || {
+                    harm.apply(&store.join("checkpoint"));
+                    scrubbed(&single.server).await;
+                    single.server.log().contains("a file is damaged")
+                })
+                .await;
+            }
             None => fs::remove_dir_all(&named(&store, "")[0]).expect("removes"),
         }
         repaired(&single.server, "store", &harm.map_or(store.clone(), |_| store.join("checkpoint"))).await;

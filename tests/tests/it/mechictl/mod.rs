@@ -70,7 +70,9 @@ fn mechictl_equals_etcdctl() {
         let run = |(tool, kind)| {
             let calls = &calls;
             scope.spawn(move || {
-                let server = Server::start(kind, &NO_ELECTIONS).expect("a server starts");
+                // With the default cost, a login can outlast the client's time-out on a busy machine.
+                let flags = [&NO_ELECTIONS[..], &["--bcrypt-cost=4"]].concat();
+                let server = Server::start(kind, &flags).expect("a server starts");
                 column(tool, calls, |_| server.endpoint())
             })
         };
