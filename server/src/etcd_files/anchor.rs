@@ -1,5 +1,5 @@
-//! The anchor of a *preparation*, the data that a takeover converts in advance. The preparation contains all changes up
-//! to this entry of etcd's WAL.
+//! A *preparation* is the data that a takeover converts in advance. Its *anchor* is the entry of etcd's WAL up to which
+//! it contains all changes.
 //!
 //! Within one cluster, two logs with the same term at an index are equal up to that index. But restoring a snapshot
 //! begins a new log with the same cluster and member ids, which soon reaches the same terms and indexes. So an entry is
@@ -38,11 +38,12 @@ pub struct Anchor {
     pub cluster: u64,
     /// The id of the member.
     pub member: u64,
-    /// Only entries after this one have made changes that the preparation lacks.
+    /// The preparation contains the changes of all entries up to this one.
     pub entry: Mark,
     /// The revision of the preparation's last record.
     pub revision: i64,
-    /// etcd's compaction revision when the preparation was made. Records that it had removed may be missing.
+    /// etcd's compaction revision when the preparation was made. The preparation may lack records that were compacted
+    /// by then.
     pub compact_revision: i64,
     /// The members at that time.
     pub members: Vec<Member>,

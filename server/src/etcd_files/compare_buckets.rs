@@ -47,7 +47,7 @@ pub struct Older<'a> {
     pub open: &'a [Item],
 }
 
-/// Returns an item in which the `own` state and an older one differ, although no entry between them has changed it.
+/// Returns an item in which the `own` state and an older one differ, although no log entry explains the difference.
 pub fn difference(own: &StateMeta, wal_dir: &Path, older: &Older<'_>) -> Result<Option<Item>> {
     let mut differing = differing(own, older.meta);
     excuse(&mut differing, &older.open.iter().cloned().collect());
@@ -95,7 +95,7 @@ fn excuse(differing: &mut BTreeSet<Item>, changed: &BTreeSet<Item>) {
     }
 }
 
-/// Each item of a state, as a set of parts that does not depend on the member or on the release of etcd.
+/// Encodes each item of a state for comparison. The encoding does not depend on the member or on etcd's release.
 fn values(meta: &StateMeta) -> BTreeMap<Item, BTreeSet<Vec<u8>>> {
     let name = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
     let mut values = BTreeMap::new();

@@ -144,7 +144,8 @@ impl Place {
     }
 }
 
-/// Fails if the `folder` of `flag` holds anything but the leftovers of an interrupted import. It may be missing.
+/// Fails if `folder` holds anything but the leftovers of an interrupted import. A missing folder counts as empty. The
+/// error names `flag`.
 fn check_empty(folder: &Path, flag: &str, is_leftover_wal: impl Fn(&Path) -> bool) -> Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -165,7 +166,7 @@ fn check_empty(folder: &Path, flag: &str, is_leftover_wal: impl Fn(&Path) -> boo
     Ok(())
 }
 
-/// Durably removes those of Mechi's files in a WAL's folder whose names are `wanted`.
+/// Durably removes Mechi's own files from a WAL's folder, if `wanted` accepts their names.
 fn remove_wal_files(wal: &RealDisk, wanted: impl Fn(&str) -> bool) -> Result<()> {
     let removal = own_files::remove_all(wal, Folder::Wal, "", wanted);
     ensure!(!removal.has_failed, "files in {} cannot be removed", wal.root().display());

@@ -56,9 +56,9 @@ pub struct Content {
     /// The quota rules. They are kept out of `state`, because etcd did not enforce them, so they must not affect the
     /// replay of its WAL.
     quota_rules: Vec<QuotaRule>,
-    /// The changes after those of the database; [`Content::finish`] gathers them.
+    /// The changes that were replayed from the WAL; [`Content::finish`] gathers them.
     later: Vec<entry::Entry>,
-    /// The revisions after those of the database, ascending.
+    /// The revisions that were replayed from the WAL, ascending.
     later_revisions: Vec<LaterRevision>,
 }
 
@@ -190,7 +190,8 @@ impl Content {
         Ok(())
     }
 
-    /// The state without keys and values for a new cluster, which has no id and no members yet.
+    /// The metadata (all state except keys and values) for a new cluster. The cluster id and the members are not set
+    /// yet.
     pub(super) fn meta(&self) -> StateMeta {
         let StateMeta { revision, compact_revision, content_sum, mut leases, alarms, mut auth, .. } =
             self.state.to_meta();
@@ -259,7 +260,7 @@ impl Content {
 }
 
 impl Stored {
-    /// Passes the records from revision `main` on to `visit`, ascending.
+    /// Calls `visit` for each record in order, starting at revision `main`.
     pub(super) fn visit_from(&self, main: i64, mut visit: impl FnMut(entry::Entry) -> Result<()>) -> Result<()> {
         let mut changes = self.changes_from(main);
         for entry in changes.by_ref() {

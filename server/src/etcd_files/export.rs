@@ -61,8 +61,8 @@ impl<E: Iterator<Item = Result<Entry>>> Export<E> {
         self.layout.bytes()
     }
 
-    /// Makes the next part and passes it to `send`: about [`EXPORT_PART_BYTES`], and after the last one the
-    /// checksum. Returns `None` once there is nothing left.
+    /// Makes the next part, of about [`EXPORT_PART_BYTES`], and passes it to `send`. The last part is the checksum.
+    /// Returns `None` once there is nothing left.
     pub fn next<T>(&mut self, send: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
         match self.next_part {
             Part::Metas => {
@@ -116,7 +116,7 @@ impl<E: Iterator<Item = Result<Entry>>> Export<E> {
         Ok(())
     }
 
-    /// Puts the next records into the database, and after the last one the other buckets.
+    /// Writes the next records to the database. After the last record, it writes the other buckets.
     fn make_pages(&mut self) -> Result<()> {
         self.writer.forget();
 

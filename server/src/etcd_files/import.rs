@@ -39,7 +39,7 @@ pub struct Wanted {
     pub uncommitted: Option<Uncommitted>,
     /// Whether the source's cluster may have more members than the new one.
     pub allows_fewer_members: bool,
-    /// Whether the source may be of a member that its cluster has removed.
+    /// Whether the source may come from a member that was removed from its cluster.
     pub allows_removed_member: bool,
 }
 
@@ -118,7 +118,7 @@ fn open_source(wanted: &Wanted) -> Result<Source> {
     Source::file(&wanted.path, wanted.without_sum)
 }
 
-/// A line for each kind of alarm that a new cluster inherits, since it then refuses requests.
+/// Returns a warning for each kind of alarm that the new cluster inherits, because an alarm makes it refuse requests.
 pub fn alarm_notes(alarms: &[AlarmMember]) -> Vec<String> {
     let remedies = [
         (AlarmType::Nospace, "NOSPACE is raised, so puts are refused: free space or raise the quota"),

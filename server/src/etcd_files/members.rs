@@ -23,7 +23,7 @@ const PREDECESSORS: &str = "mechiPredecessors";
 pub(super) struct Members {
     /// The cluster's id; 0 if the source does not say.
     pub(super) cluster_id: u64,
-    /// The clusters before it, oldest first.
+    /// The ids of the clusters that this cluster has replaced, oldest first.
     pub(super) earlier: Vec<u64>,
     /// The current members, by id.
     pub(super) listed: BTreeMap<u64, Member>,

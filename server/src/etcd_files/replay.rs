@@ -27,7 +27,7 @@ use mechi_proto::mechipb::command::Request;
 use mechi_proto::mechipb::{Batch, Command};
 use ring::digest::{SHA256, digest};
 
-/// The version of etcd whose rules these are.
+/// This module follows the rules of this version of etcd.
 const VERSION: Version = Version { major: 3, minor: 7 };
 
 /// etcd's minimum lease TTL in seconds, with the default `--election-timeout`.
@@ -98,7 +98,7 @@ pub(super) fn replay(content: &mut Content, steps: Vec<LoggedStep>) -> Result<()
 
 /// Decides on alarms and permissions, as etcd's `apply/capped.go`, `apply/auth.go` and `apply/quota.go` do.
 ///
-/// A request that exceeds the quota runs, since etcd reports the error after it has applied it.
+/// A request that exceeds the quota runs, since etcd applies the request before it reports the error.
 fn verdict(state: &State, command: &Command, request: &Request) -> Verdict {
     let is_full = state.alarms.is_raised(AlarmType::Nospace);
     let is_permitted = |request: &Request| permit(&state.auth, &state.leases, Caller::of(command), request).is_ok();

@@ -40,7 +40,7 @@ impl Step {
     ///
     /// # Errors
     ///
-    /// No version of etcd that is known here wrote it.
+    /// The entry is not in the format of any known version of etcd.
     pub(super) fn decode(entry: &etcdfilepb::Entry) -> Result<Self> {
         match entry.r#type {
             wal::REQUEST => {}

@@ -21,7 +21,7 @@ pub(super) struct Source {
 
 /// What a source is.
 pub(super) enum Kind {
-    /// A file with a checksum, which a member has sent.
+    /// A snapshot that was downloaded from a member. It has a checksum.
     Snapshot,
     /// A database without a checksum, which comes from a data directory.
     Database {

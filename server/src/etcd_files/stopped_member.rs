@@ -48,7 +48,7 @@ pub struct Stopped {
     pub committed: (i64, u64),
     /// Whether it has keys of the v2 API, which the state lacks.
     pub has_v2_keys: bool,
-    /// Why no cluster may begin with this state, and what to do.
+    /// Why the takeover must not choose this state, and what to do.
     pub obstacle: Option<String>,
     /// The users, roles and leases that its uncommitted entries may have changed.
     pub open_items: Vec<Item>,
@@ -59,7 +59,7 @@ pub struct Stopped {
     marks: Vec<Mark>,
 }
 
-/// Why no cluster may begin with a member's state.
+/// Why the takeover must not choose a member's state.
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
     #[error("its WAL cannot be applied ({0:#}): start etcd here, and stop it with SIGTERM")]
@@ -90,7 +90,7 @@ impl Stopped {
 
     /// Reads a running member, with a snapshot of its cluster in place of its database.
     pub fn read_beside(snapshot: Database, data_dir: &Path, wal_dir: &Path) -> Result<Self> {
-        // The snapshot is not this member's own database, so there is no index (0) that its WAL must reach.
+        // The snapshot is not this member's own database, so the WAL need not reach any index: pass 0.
         Self::read_with(snapshot, 0, data_dir, wal_dir)
     }
 
@@ -278,7 +278,7 @@ pub(super) fn open(data_dir: &Path) -> Result<(Database, Index)> {
     Ok((database, installed))
 }
 
-/// The records of an index and the `settled` ones together, ascending, with their tally.
+/// Merges the records of `mvcc` with the `settled` ones. Returns them in revision order, with their tally.
 pub(super) fn records(mvcc: &Mvcc, settled: &[Summary]) -> Result<(Vec<Summary>, Tally)> {
     let mut indexed = Retained::new(mvcc);
     while indexed.step(mvcc)? {}
@@ -295,7 +295,7 @@ pub(super) fn records(mvcc: &Mvcc, settled: &[Summary]) -> Result<(Vec<Summary>,
     Ok((records, tally))
 }
 
-/// What these records add to the sum of the live keys.
+/// The contribution of these records to the content sum.
 fn content_sum(live: &[Summary]) -> u64 {
     live.iter().fold(0, |sum, record| sum.wrapping_add(content_digest(record.revision, record.crc)))
 }

@@ -35,7 +35,8 @@ pub(super) struct Tail {
     /// The member's current term.
     pub(super) term: Term,
 
-    /// The entries that are committed, or that the only voter commits when it starts again.
+    /// The committed entries. If this member is the only voter, all entries count, since it would commit them at its
+    /// next start.
     pub(super) committed: Vec<LoggedStep>,
     /// The entries after those. Only the other members can say whether they are committed.
     pub(super) uncommitted: Vec<LoggedStep>,

@@ -3,7 +3,7 @@
 //!
 //! The preparation matched the member's records when the WAL ended at the [`Anchor`]. If the WAL still contains that
 //! entry, only later entries have changed the database. They have added newer records, which are read from the
-//! database. They may also have compacted records away. Which ones can be computed from the remaining records, with one
+//! database. They may also have compacted records away. The remaining records show which ones are gone, with one
 //! exception: if a key was deleted and the deletion was compacted, no record shows it. But then a later entry must have
 //! named the key or its lease. So only such *touched* keys have to be looked up in the database.
 //!
