@@ -28,7 +28,7 @@ pub const SITES: &[&str] = &[
     "lease_before_revoke",
     "lease_before_checkpoint",
     "compact_after_mark",
-    // The working store.
+    // The database.
     "engine_read",
     "engine_write",
     "engine_before_commit",
