@@ -96,7 +96,8 @@ impl Worker {
     pub(super) fn begin_scrubbing(&mut self, audit: Audit) {
         self.scrubber.small_files.extend(audit.small_files);
 
-        // The member must not run without knowing its folder: it would notice neither damage nor a move of the folder.
+        // Failing to identify the folder is fatal, because the member would then notice neither damage nor a move of
+        // the folder.
         match self.member_folder().map_err(disk::fatal("stat the member's directory")) {
             Ok(folder) => self.scrubber.folder = Some(folder),
             Err(error) => return (self.hooks.fatal)(&error),

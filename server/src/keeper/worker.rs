@@ -64,7 +64,7 @@ impl Goal {
         }
     }
 
-    /// Whether the goal is reached after this `step`, or the keeper cannot reach it now.
+    /// Whether the wait is over after this `step`: either the goal is reached, or the keeper is stuck.
     fn is_reached_or_stuck(self, step: &Step, newest_snapshot: Index) -> bool {
         match self {
             Self::Snapshot(index) => {
