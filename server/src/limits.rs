@@ -5,8 +5,8 @@ use std::time::Duration;
 // The process.
 
 /// How long the process may take to stop after SIGTERM or SIGINT. It then exits at once, and logs which part did not
-/// stop. Even with [`mechi_logging::limits::FLUSH_MAX`] added for that log line, this is less than the 10 s that a
-/// container gets before it is killed.
+/// stop. A container is killed after 10 s, which leaves time to flush that log line
+/// ([`mechi_logging::limits::FLUSH_MAX`]).
 pub const STOP_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// How long a stopping leader waits for another member to become leader, regardless of the election timeout.
@@ -27,7 +27,7 @@ pub const RECOMMENDED_FDS_MIN: u64 = 256;
 /// The minimum memory that a record takes after its value is evicted: its index entry, its log entry and a short key.
 pub const INDEX_RECORD_BYTES: u64 = 150;
 
-/// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
+/// With at least this memory limit, freed pages are kept for a moment. With less, they go back to the system at once.
 pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;
 
 /// The share of one core at which a member counts as busy, and may keep freed pages.
@@ -60,7 +60,8 @@ pub const TLS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a CA stays trusted after it is removed from the CA file. A restart ends this period at once.
 pub const FORMER_CA_TIME: Duration = Duration::from_secs(600);
 
-/// This long before a certificate expires, the member begins to warn, and replaces it if it was generated.
+/// This long before a certificate expires, the member begins to warn, and replaces the certificate if it is
+/// auto-generated.
 pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
 
 /// Time between two warnings that a certificate expires.
@@ -78,7 +79,7 @@ pub const CERTIFICATE_LOOKUPS_MAX: usize = 8;
 /// unless it is small and its connection has no other request in the queue.
 pub const PASSWORDS_WAITING_MAX: usize = 4_096;
 
-/// Places in the queue of passwords that one connection may have; a further request gets `too many requests`.
+/// Places that one connection may take in the password queue; a further request gets `too many requests`.
 pub const PASSWORDS_CONNECTION_WAITING_MAX: usize = 1_024;
 
 /// A request with a password takes one more place in the queue for each multiple of this size.
@@ -147,7 +148,7 @@ pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
 /// Responses are sent in pieces of this size. Each piece that a connection sends counts as progress.
 pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
 
-/// Bytes of one piece of a range that is sent without room in the budget.
+/// When the budget has no room for a range response, the response is sent in pieces of this size.
 pub const WINDOWED_PIECE_BYTES: usize = 64 << 10;
 
 /// Pieces of [`WINDOWED_PIECE_BYTES`] that one connection may hold; further ones wait for its socket.
@@ -213,11 +214,11 @@ pub const COPY_BYTES_MAX: usize = 16 * 1024;
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.
 pub const ARRANGED_KEY_BYTES: u64 = 128;
 
-/// Pages of paginated lists for which the count of remaining keys is cached. Above this number the oldest count is
-/// dropped, and the next page of that list has to count its keys again.
+/// Entries in the cache that remembers how many keys remain after a page of a list. Above this number the oldest count
+/// is dropped, and the next page of that list has to count its keys again.
 pub const CACHED_PAGE_COUNTS_MAX: usize = 4_096;
 
-/// Revisions by which a watch hub without streams may lag; then its thread is woken.
+/// A watch hub without streams is woken only when it lags by more than this many revisions.
 pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 
 /// Reads that may be queued for the watch hub in order to trigger progress notifications. Further reads trigger none.
@@ -256,7 +257,7 @@ pub const FAST_PATH_POLL_ROUNDS_MAX: usize = 4;
 /// durable.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 
-/// The shortest time between two fsyncs of the WAL's file `vouched`, which follow writes.
+/// The shortest time between two fsyncs of the WAL's file `vouched`. The file is synced only after new writes.
 pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bytes of two WAL segments on a large disk.
@@ -301,7 +302,7 @@ pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// the disk hangs.
 pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If sled hangs again within this time after a restart that a hang caused, the database is rebuilt, because its
+/// A hang of sled restarts the process. If sled hangs again within this time, the database is rebuilt, because its
 /// content may be the cause.
 pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
 
@@ -312,8 +313,8 @@ pub const STORE_LOAD_RECORDS: usize = 256;
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
 pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;
 
-/// If a process loses a freshly rebuilt database within this time of its start, it exits. After any other loss of the
-/// database, it restarts itself.
+/// When the database fails, the process normally restarts itself. It exits instead if the database was just rebuilt,
+/// and fails within this time after the start.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 
 // sled's caches.
@@ -384,7 +385,7 @@ pub const REPAIR_MAJORITY_WAIT_MAX: Duration = Duration::from_secs(8);
 /// How long a damaged member waits for the peer that repairs it to make a snapshot; then the attempt has failed.
 pub const REPAIR_SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// A damaged member's attempts to get a snapshot, each with a new barrier; then it refuses to start.
+/// How often a damaged member tries to get a snapshot from its peers; then it refuses to start.
 pub const REPAIR_ATTEMPTS_MAX: usize = 5;
 
 // Founding, joining and replacing a cluster.
@@ -439,7 +440,7 @@ pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 /// Bytes that a message between members may have beyond its entries; a larger one is refused before it is decoded.
 pub const PEER_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// The least time that an address of another member gets to accept a connection.
+/// The minimum timeout for connecting to one address of another member.
 pub const PEER_CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The minimum timeout for asking a peer about its cluster. After a timeout, it is unknown whether the peer is running.
@@ -506,7 +507,8 @@ pub const PEER_PART_BYTES: usize = 256 << 10;
 /// Bytes of one HTTP/2 frame from a dialled member: a whole part fits into it.
 pub const PEER_FRAME_BYTES: u32 = 2 * PEER_PART_BYTES as u32;
 
-/// Snapshots whose files are kept for other members at once; above that, the least recently requested one is unpinned.
+/// Snapshots that may be pinned (kept on disk for other members) at the same time; above that, the least recently
+/// requested one is unpinned.
 pub const PEER_PINS_MAX: usize = 4;
 
 /// Bytes of a snapshot's manifest; a larger one is not fetched.
