@@ -76,7 +76,7 @@ mod system {
         let _ = socket.set_tcp_notsent_lowat(bytes);
     }
 
-    /// Makes the close of an open TCP socket reset its connection, and free its queue. Errors are ignored.
+    /// Configures a TCP socket so that closing it resets the connection and frees the send queue. Errors are ignored.
     #[allow(unsafe_code)]
     pub(crate) fn reset_at_close(socket: RawFd) {
         // SAFETY: the descriptor is open. `response_budget::Socket` calls this under a lock, which the connection takes
