@@ -31,7 +31,7 @@ pub enum Retention {
     Revisions(i64, Duration),
 }
 
-/// Compacts by `retention` whenever this member leads; runs until it is dropped.
+/// Compacts according to `retention` whenever this member leads; runs until it is dropped.
 pub async fn run(handle: MemberHandle, retention: Retention) {
     match retention {
         Retention::Off => {}

@@ -37,8 +37,8 @@ impl MemberHandle {
         Level { number: state.feature_level, is_lowered, is_prepared }
     }
 
-    /// Reports to the core that members which have never started support this version's feature level. Runs until it is
-    /// dropped.
+    /// Tells the core to assume that a member supports this version's feature level if it has never started. Runs until
+    /// it is dropped.
     ///
     /// The level rises only when all members support it. Without this, a founder that never starts would keep the level
     /// too low for membership changes, and so could never be removed. The assumption is safe, because such a member has

@@ -94,7 +94,7 @@ impl MemberHandle {
     ///
     /// # Errors
     ///
-    /// `UnhealthyCluster` if the members that respond would be no quorum without it, unless `--strict-reconfig-check`
+    /// `UnhealthyCluster` if the remaining members that respond do not form a quorum, unless `--strict-reconfig-check`
     /// is off. Also the errors of a proposal and of [`MemberHandle::wait_until_in_effect`].
     pub async fn remove_member(&self, caller: &Caller, id: u64) -> Result<(), Error> {
         let removal = async {

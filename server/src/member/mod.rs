@@ -112,7 +112,7 @@ impl Member {
         self.keeper.guard(recovery::small_files::ADVERTISED);
     }
 
-    /// Ends the streams of clients, which never end by themselves.
+    /// Ends the clients' streams. They would otherwise stay open forever.
     pub fn end_streams(&self) {
         self.stopping.send_replace(true);
         self.handle.watches().stop();

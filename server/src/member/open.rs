@@ -65,7 +65,7 @@ const READS_SHARE: u64 = 8;
 /// sled's caches may take up to the memory limit divided by this number.
 const CACHE_SHARE: u64 = 8;
 
-/// All watch streams together may hold the response budget divided by this number. Above that, the limit of each stream
+/// The part (1/n) of the response budget that all watch streams together may hold. Above that, the limit of each stream
 /// is lowered.
 const WATCH_UNSENT_SHARE: usize = 4;
 
@@ -544,8 +544,8 @@ fn on_fatal(database: Arc<Database>, space: Arc<Space>, pending: Pending, reopen
             tracing::error!(why, "{message}");
         }
 
-        // Fail the waiting proposals last. If the member is still starting, its start fails with them, and must then
-        // find the request to reopen in the channel.
+        // Fail the waiting proposals last. If the member is still starting, this fails its start, and the request to
+        // reopen must already be in the channel by then.
         pending.stop();
     })
 }

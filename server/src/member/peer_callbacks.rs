@@ -92,7 +92,7 @@ fn history_of(state: &Weak<RwLock<State>>, member: MemberId) -> History {
     History { boot: state.windows.boot(member.0), founding: state.founding }
 }
 
-/// Compares what a caller knows of this member with the data directory.
+/// Compares what a calling peer knows of this member with the data directory.
 struct HistoryCheck {
     state: Weak<RwLock<State>>,
     driver: DriverHandle,
@@ -102,7 +102,7 @@ struct HistoryCheck {
 }
 
 impl HistoryCheck {
-    /// Returns the reason to refuse the caller, if there is one. An outdated directory also stops this member.
+    /// Returns the reason to refuse the peer, if there is one. An outdated directory also stops this member.
     fn run(&self, known: History) -> Result<(), &'static str> {
         if self.state.upgrade().is_some_and(|state| state.read().was_founded_apart(known.founding)) {
             return Err(
@@ -111,7 +111,7 @@ impl HistoryCheck {
             );
         }
 
-        // The cluster learns of the current start only through a leader. Until this member has had a leader, a caller
+        // The cluster learns of the current start only through a leader. Until this member has had a leader, a peer
         // that knows the current boot number must have it from a start that the directory has forgotten.
         let is_outdated =
             if self.driver.has_had_leader() { known.boot > self.boot } else { known.boot >= self.own.boot };

@@ -186,7 +186,7 @@ impl Reply {
         is_assumed_lost(config, self.id) || config.assumed_lost.contains(&self.name)
     }
 
-    /// Whether something listens there, and may respond when it is asked again.
+    /// Whether a process listens at the URL, so that a retry may get a response.
     pub fn may_respond_soon(&self) -> bool {
         matches!(self.found, Found::Loading | Found::Failed(Failure::Silent(_)))
     }
@@ -257,8 +257,7 @@ pub fn describe<'a>(replies: impl IntoIterator<Item = &'a Reply>) -> String {
     replies.into_iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// Builds an `--assume-lost` flag that lists the members of these replies, in addition to the members that the current
-/// flag lists.
+/// Returns the current `--assume-lost` flag, extended by the members of these replies.
 pub fn override_flag<'a>(config: &Config, replies: impl IntoIterator<Item = &'a Reply>) -> String {
     let names = config.assumed_lost.iter().cloned().chain(replies.into_iter().map(Reply::label));
     format!("--assume-lost={}", names.collect::<Vec<_>>().join(","))

@@ -49,8 +49,8 @@ impl MemberHandle {
         }
     }
 
-    /// If a rule refuses the branch of a txn that is not expected to run, removes that branch's operations, so that the
-    /// rest of the txn can be proposed.
+    /// Removes the operations of a txn's branch if a rule refuses them and the branch is not expected to run. The rest
+    /// of the txn can then be proposed.
     pub fn remove_refused_branch(&self, caller: &Caller, request: &mut Request) -> Option<Box<RemovedBranch>> {
         let rates = &self.0.progress.rates;
         if !rates.needs_precheck() || !matches!(request, Request::Txn(_)) {

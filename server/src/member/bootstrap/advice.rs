@@ -34,8 +34,8 @@ pub(crate) fn add_again(config: &Config) -> String {
     )
 }
 
-/// The refusal for a member without data whose flags would found a new cluster, while the cluster `old`, which has
-/// another token, still lists `member` at this address.
+/// The error message for a member without data whose flags would found a new cluster. The running cluster `old` has a
+/// different token, and still lists `member` at this address.
 pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: &impl std::fmt::Display) -> String {
     let others = old.members.iter().filter(|other| other.id != member);
     let other_ids: Vec<String> = others.map(|other| format!("{:x}", other.id)).collect();

@@ -3,12 +3,12 @@
 //! With this flag, every member has the same flags at every start, so the flags cannot say whether the cluster exists.
 //! The member therefore surveys the others until one of two things happens:
 //!
-//! - A running cluster with a leader adds it. If that cluster knows an earlier member at the same URLs, it removes that
-//!   one first, so a member that has lost its data never returns under its old id.
+//! - A running cluster with a leader adds it. If that cluster knows an earlier member at the same URLs, it removes the
+//!   earlier member first, so a member that has lost its data never returns under its old id.
 //! - Every member of `--initial-cluster` is about to found the same cluster. A majority is not enough: the member that
 //!   does not respond may hold the only copy of the data.
 //!
-//! A removed member deletes its data only after the cluster that removed it has added it again.
+//! A removed member deletes its data only after its cluster has added it again.
 
 use super::notes::Note;
 use super::{Bootstrap, WARNING_INTERVAL, join, url_texts};

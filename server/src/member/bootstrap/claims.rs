@@ -12,7 +12,8 @@ use anyhow::{Result, bail};
 use mechi_core::apply::state::State;
 use mechi_proto::etcdserverpb as pb;
 
-/// Refuses the start if the flags give the peer URLs of a different founder than the `owner` of the data directory.
+/// Refuses the start if the data directory belongs to one founder (`owner`), but the flags give the peer URLs of
+/// another.
 ///
 /// The log need not be open for this, because a founder's id is a hash of its first peer URLs. A member that joined
 /// later passes, since it may have taken over a founder's URLs.

@@ -113,7 +113,7 @@ impl Bootstrap {
         for reply in replies {
             match &reply.found {
                 Found::Etcd => bail!(advice::beside_etcd(config, &reply.url)),
-                Found::Member(info) if is_given_up(config, info, self.identity.cluster_id) => {}
+                Found::Member(info) if is_from_abandoned_cluster(config, info, self.identity.cluster_id) => {}
                 Found::Member(info) => {
                     self.check_against(config, reply, info).await?;
                     confirming.insert(reply.id);
@@ -174,7 +174,7 @@ impl Bootstrap {
 
 /// Whether the reply `info` can be ignored: its sender is not in the cluster `own`, and `--assume-lost` names the
 /// sender.
-fn is_given_up(config: &Config, info: &ClusterInfo, own: u64) -> bool {
+fn is_from_abandoned_cluster(config: &Config, info: &ClusterInfo, own: u64) -> bool {
     let is_named =
         |member: &Known| peer_probe::is_assumed_lost(config, member.id) || config.assumed_lost.contains(&member.name);
     !info.may_be_of(own) && info.members.iter().any(|member| member.id == info.member_id && is_named(member))

@@ -20,7 +20,7 @@ use mechi_core::types::{Index, Term};
 use std::io::ErrorKind;
 use std::num::NonZeroU64;
 
-/// The file that records the last index and the boot counter of the first start that was refused as outdated.
+/// When a start is first refused as outdated, its last index and boot counter are recorded in this file.
 ///
 /// Each start raises the counter, so without this file an outdated directory would pass after a few attempts.
 const REFUSED_PATH: &str = "member/refused";

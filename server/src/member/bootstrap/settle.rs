@@ -105,7 +105,7 @@ impl Bootstrap {
             sleep(RETRY_INTERVAL).await;
         }
 
-        // Peer URLs that the cluster has not accepted are not recorded, so that the next start publishes them again.
+        // Record the peer URLs only if the cluster has accepted them. Otherwise the next start must publish them again.
         let is_up_to_date = match new_peer_urls {
             Some(urls) => self.publish_peer_urls(handle, config, urls).await?,
             None => true,

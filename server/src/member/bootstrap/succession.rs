@@ -1,8 +1,8 @@
 //! Prevents two clusters from serving at the same time when one was created from the data of the other.
 //!
 //! A recovery, a restore or an import begins a new cluster, the *successor* of the one that its data came from. If both
-//! serve, their clients write to two histories. So a running successor stops the members of its *predecessors*
-//! (`peer/fence.rs`), and this module chooses the addresses that it calls for that.
+//! serve, their clients write to two histories. So a running successor calls the members of its *predecessors* and
+//! tells them to stop (`peer/fence.rs`). This module chooses the addresses to call.
 //!
 //! This module also guards the start, so that a mistaken restore does not stop a healthy cluster. A member refuses to
 //! start if it finds:
@@ -37,9 +37,9 @@ pub(crate) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
 
     let mut addresses = Vec::new();
     for old in &state.predecessors {
-        // An import replaces its source only if it was founded at one of the source's addresses. Later members are
-        // ignored: an independent copy may reuse an address that its source has given up, and must not stop the source
-        // then.
+        // An imported cluster replaces its source only if it was founded at one of the source's addresses. Later
+        // members are ignored: an independent copy may reuse an address that its source has given up, and must not stop
+        // the source then.
         let was_imported_in_place = old.is_imported && had_any_url(old, &founder_urls);
         if !is_recent_recovery(old) && !was_imported_in_place {
             continue;

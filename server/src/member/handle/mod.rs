@@ -209,8 +209,8 @@ impl MemberHandle {
     ///
     /// The errors have etcd's texts. `Timeout`, `LeaderChanged` and `BatchRefused` leave the outcome unknown.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Result<Response, Error> {
-        // A remote caller must be checked here. Apply cannot distinguish it from a local caller, and permits everything
-        // while authentication is disabled.
+        // Check a caller from another machine here. Apply cannot distinguish it from a local caller, and permits
+        // everything while authentication is disabled.
         if matches!(caller, Caller::Remote { .. }) && self.permit(caller, &request).is_err() {
             // Another member may just have granted the permission, so catch up and check again.
             Box::pin(self.linearize()).await?;
@@ -399,7 +399,7 @@ impl MemberHandle {
         self.unless_store_lost(HistoryResponse { header, changes })
     }
 
-    /// Returns the hash of the keys that etcd computes.
+    /// Hashes the keys in the same way as etcd.
     ///
     /// The header carries the revision of the state that was hashed, even if writes or lease expiries have advanced it
     /// since. Tools rely on that revision when they compare members.

@@ -82,7 +82,7 @@ pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Res
     let stays_learner = false;
     let add = member.new_member(peer_urls.clone(), stays_learner)?;
 
-    // Signing may fail, so it comes before the proposal, which uses the token up. The machine gets the certificates
+    // Signing may fail, so it comes before the proposal, which consumes the token. The machine gets the certificates
     // only if the proposal succeeds.
     let certificates = match &request.signing_requests {
         Some(keys) => Some(sign(tls, request, keys)?),

@@ -1,8 +1,8 @@
 //! The cluster's side of `mechi join`: it creates tokens, admits machines, and expires tokens.
 //!
 //! An administrator creates a token and gives it to a new machine. The replicated state holds only a hash of its
-//! secret, so any member can check it. The machine sends the token to a peer URL, and one entry both uses the token and
-//! adds the machine ([`admit`]). Apply has no clock, so the leader proposes the expiry of each token.
+//! secret, so any member can check it. The machine sends the token to a peer URL, and one entry both consumes the token
+//! and adds the machine ([`admit`]). Apply has no clock, so the leader proposes the expiry of each token.
 
 pub mod admit;
 pub mod token;

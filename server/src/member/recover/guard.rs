@@ -1,4 +1,4 @@
-//! Refuses a recovery unless it is known that the old cluster cannot go on.
+//! Allows a recovery only if the old cluster is known to be lost.
 //!
 //! If the old cluster still served after a recovery, clients would write to two diverging histories. So the old members
 //! are probed, and sorted into those that are running, those that may be running, and those that are stopped. The
@@ -44,7 +44,7 @@ impl Stopped {
         Ok(())
     }
 
-    /// Asks all members of the old cluster, also at this member's own listed URLs.
+    /// Probes all members of the old cluster, including the URLs that are listed for this member.
     async fn survey_members(&self, config: &Config, bootstrap: &Bootstrap, tls: Option<&Tls>) -> Vec<Reply> {
         let state = &self.opened.state;
         let own_id = self.identity.member_id;

@@ -41,7 +41,7 @@ impl MemberHandle {
     ///
     /// # Errors
     ///
-    /// The caller is not a member, another process with its id is connected, or the barrier cannot be committed.
+    /// The sender is not a member, another process with its id is connected, or the barrier cannot be committed.
     pub async fn donate(&self, Request { cluster_id, member_id, barrier }: Request) -> Result<Donation> {
         let is_listed = self.members().iter().any(|member| member.id == member_id);
         let is_other_member = cluster_id == self.0.cluster_id && member_id != self.0.member_id && is_listed;

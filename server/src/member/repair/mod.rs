@@ -1,4 +1,4 @@
-//! Repairs a member from its peers when its own files cannot start it.
+//! Repairs a member from its peers when its own files are too damaged to start from.
 //!
 //! Such a member may have forgotten its votes and the entries that it has acknowledged, so it takes no part in raft
 //! until the repair is complete. [`mechi_core::recovery::repair`] explains when it may take part again. The steps are:
@@ -53,7 +53,7 @@ pub struct Repair<'a, F> {
     pub tls: Option<Arc<Tls>>,
     /// Where traffic is counted.
     pub metrics: &'a Metrics,
-    /// Returns the member that has called this process last.
+    /// Returns the peer that most recently tried to connect to this process.
     pub caller: F,
 }
 
@@ -154,7 +154,8 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         }
     }
 
-    /// Lists the possible donors: the other members in the flags, those in the intact files, and the last caller.
+    /// Lists the possible donors: the other members in the flags, those in the intact files, and the last peer that has
+    /// called.
     fn peers(&self, remains: &Remains, cluster_id: u64) -> Vec<pb::Member> {
         let mut peers = Vec::new();
         for (name, urls) in self.config.initial_cluster.iter().flatten() {
