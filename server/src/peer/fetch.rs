@@ -272,7 +272,7 @@ impl SnapshotFetch {
         .await
     }
 
-    /// Returns the missing chunks. Removes the temporary files of earlier attempts that this one cannot resume.
+    /// Returns the missing chunks. Also removes leftover temporary files that do not belong to this snapshot.
     async fn missing_chunks(&self, manifest: &Manifest) -> Result<Vec<Chunk>, FetchError> {
         let manifest = manifest.clone();
         self.run_blocking(move |shared| {
@@ -353,7 +353,8 @@ impl SnapshotFetch {
         .await
     }
 
-    /// Makes the names of the chunks durable, then gives the manifest its final name, then reads all chunks back.
+    /// Syncs the folder so that the chunks' names are durable, and gives the manifest its final name. Then verifies the
+    /// whole snapshot.
     async fn commit_manifest(&self, manifest: Manifest) -> Result<(), FetchError> {
         self.run_blocking(move |shared| {
             let disk = &shared.config.disk;

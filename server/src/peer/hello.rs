@@ -4,9 +4,9 @@
 //! of every call names the protocol, the cluster, the caller and the intended receiver, and the receiver refuses any
 //! call that is not meant for it ([`Hello::check`]).
 //!
-//! The metadata also carries what a member must know before it accepts raft messages from the caller: the caller's
-//! URLs, feature level and [`History`], and the clusters that the caller's cluster has replaced. The metadata of a
-//! refusal can inform the caller of its [`Removal`].
+//! The metadata also carries the caller's URLs and feature level, what the caller knows of the receiver ([`History`]),
+//! and the predecessors of the caller's cluster. The receiver needs these before it accepts raft messages. The metadata
+//! of a refusal can inform the caller of its [`Removal`].
 
 use crate::config::urls::Url;
 use mechi_core::feature_level;
@@ -19,7 +19,7 @@ use tonic::{Request, Status};
 /// ignore additions that they do not know.
 pub const PROTOCOL: u64 = 1;
 
-/// Every version uses these words when it refuses a caller from another cluster, so the caller can recognize that
+/// Every version uses these words when it refuses a caller from another cluster, so that the caller can recognize that
 /// refusal.
 pub(super) const OTHER_CLUSTER: &str = "belongs to cluster";
 
@@ -272,8 +272,8 @@ impl Hello {
     /// handshake.
     ///
     /// `standing` looks up whether an id belongs to a member. An unknown caller may be a new member whose addition this
-    /// member has not applied yet. So if it has sent its peer URLs, `welcome` is called to register it. `welcome`
-    /// returns `None` if there are too many peers.
+    /// member has not applied yet. So if it has sent its peer URLs, it is passed to `register_peer`, which returns
+    /// `None` if there are too many peers.
     ///
     /// # Errors
     ///
@@ -282,7 +282,7 @@ impl Hello {
         &self,
         metadata: &MetadataMap,
         standing: impl Fn(MemberId) -> Standing<M>,
-        welcome: impl Fn(MemberId, Vec<Url>) -> Option<M>,
+        register_peer: impl Fn(MemberId, Vec<Url>) -> Option<M>,
     ) -> Result<(M, Caller), Status> {
         let own = self.own;
         let version = text(metadata, VERSION_KEY).unwrap_or("unknown").to_owned();
@@ -293,7 +293,7 @@ impl Hello {
             Standing::Member(member) => Some(member),
             Standing::Removed => return Err(Removal::Removed.refusal(from)),
             Standing::Stranger if urls.is_empty() => None,
-            Standing::Stranger => welcome(from, urls.clone()),
+            Standing::Stranger => register_peer(from, urls.clone()),
         };
         let Some(member) = member else {
             let why = format!("member {from} is not among the members that member {own} knows");

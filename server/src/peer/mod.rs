@@ -90,7 +90,7 @@ pub enum Outgoing {
 /// A function of [`LocalMember`] that asks its lessor about a lease.
 type AskLessor<T> = Box<dyn Fn(LeaseId) -> BoxFuture<'static, Result<T, Error>> + Send + Sync>;
 
-/// The function of [`LocalMember`] that takes a fetched snapshot.
+/// The callback that tells the [`LocalMember`] of a fetched snapshot.
 type SnapshotReceived = Box<dyn Fn(Index, Term) + Send + Sync>;
 
 /// The callbacks by which the connections reach the member in this process. None of them may block.
@@ -112,8 +112,8 @@ pub struct LocalMember {
     pub outranked: Box<dyn Fn(u64) + Send + Sync>,
     /// Returns what the replicated state knows of another member.
     pub history: Box<dyn Fn(MemberId) -> History + Send + Sync>,
-    /// Compares what a caller knows about this member with the data directory. An error is the reason to refuse the
-    /// caller.
+    /// Compares what a calling peer knows about this member with the data directory. An error is the reason to refuse
+    /// the peer.
     pub check_history: Box<dyn Fn(History) -> Result<(), &'static str> + Send + Sync>,
     /// Renews a lease for another member's client; only a leader's lessor answers.
     pub keep_alive: AskLessor<i64>,

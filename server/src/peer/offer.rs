@@ -26,7 +26,7 @@ use tokio::time::{sleep, sleep_until};
 pub(super) struct Answer {
     /// The last entry of the offered snapshot.
     pub(super) index: Index,
-    /// Whether the member has taken the snapshot.
+    /// Whether the member has received the snapshot, or no longer needs it.
     pub(super) is_taken: bool,
 }
 

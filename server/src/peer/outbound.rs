@@ -124,11 +124,11 @@ async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Con
     let Connection { channel, mut end } = connection;
     mark_up(shared, member, lane, &channel);
 
-    // `None` if this member has ended the connection.
+    // Wait for the connection to end. The result is `None` if this member has ended it.
     let end_by_peer = tokio::select! {
         biased;
         () = shared.stopped_or_gone(member) => {
-            // Waiting messages still leave, and the other member sees an orderly end.
+            // Send the queued messages first, so that the other member sees a clean end.
             member.queue(lane).close();
             let _ = timeout(PEER_STOP_GRACE, end.message()).await;
             None

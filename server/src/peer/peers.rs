@@ -254,7 +254,7 @@ impl Peers {
         PeerClient::new(channel).probe(request).await.is_ok()
     }
 
-    /// Resolves once another member has said that an operator removed this one.
+    /// Resolves once a peer reports that an operator has removed the local member.
     pub async fn told_of_removal(&self) {
         // This cannot fail, because `self` owns the channel's sender.
         let _ = self.shared.is_removed.subscribe().wait_for(|is_removed| *is_removed).await;

@@ -1,8 +1,8 @@
 //! Pulls the files of a snapshot over a dedicated connection, and reconnects until each file is complete.
 //!
 //! The file arrives in parts, each with a checksum, and is written under a temporary name. After a broken connection or
-//! a damaged part, the next attempt asks for the rest from the same offset on. The pull fails only after several
-//! attempts in a row without progress. Every wait ends early if a newer snapshot is offered or this member stops.
+//! a damaged part, the next attempt resumes after the last intact part. The pull fails only after several attempts in a
+//! row without progress. Every wait ends early if a newer snapshot is offered or this member stops.
 
 use super::fetch::{FetchError, Offer, discard, sync_error, temporary_name};
 use super::hello::Lane;

@@ -164,7 +164,7 @@ impl State {
     }
 }
 
-/// The messages of one connection, as its call reads them.
+/// The stream from which a connection's gRPC call reads the messages to send.
 #[derive(Debug)]
 pub(super) struct Feed {
     queue: Arc<Queue>,

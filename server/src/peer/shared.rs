@@ -251,14 +251,14 @@ impl Shared {
                 None => Standing::Stranger,
             }
         };
-        let welcome = |id, urls| {
+        let register_peer = |id, urls| {
             let members = &mut self.known.write().members;
             if members.len() >= PEERS_KNOWN_MAX {
                 return None;
             }
             Some(members.entry(id).or_insert_with(|| self.start_member(id, urls)).clone())
         };
-        let admitted = self.dialer.hello.check(metadata, standing, welcome)?;
+        let admitted = self.dialer.hello.check(metadata, standing, register_peer)?;
 
         if let Some(history) = History::of(metadata) {
             (self.local.check_history)(history).map_err(Status::failed_precondition)?;
