@@ -5,7 +5,8 @@
 //! 1. It waits for memory, and loads the values that the entries need from the database.
 //! 2. It applies each entry under the state's write lock.
 //! 3. It publishes the progress, and wakes the watches and the keeper.
-//! 4. It tells the driver, and last the clients. So every part of the member knows a write before its client does.
+//! 4. It notifies the driver, and then answers the clients. So a client learns of its write only after every part of
+//!    the member has.
 
 use crate::auth::Authenticator;
 use crate::failpoint::failpoint;
@@ -40,8 +41,8 @@ use tokio::sync::Notify;
 /// must not make clients time out or leases expire.
 const MEMORY_WAIT: Duration = Duration::from_millis(500);
 
-/// Consecutive batches share one [`MEMORY_WAIT`] until they add up to this many bytes, so the waits for a full backlog
-/// add up to about eight times that. If every batch could use the full wait, the writes of many clients would time out.
+/// Apply waits at most [`MEMORY_WAIT`] in total for this many bytes of entries, so a full backlog takes about eight
+/// such waits. If every batch could use the full wait, the writes of many clients would time out.
 const MEMORY_WAIT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
 
 /// The progress of this member, readable without a lock.
@@ -264,7 +265,7 @@ impl Applier {
         Ok(summary)
     }
 
-    /// Shows the new state to the readers of [`Progress`], the quotas, the watches and the keeper.
+    /// Updates [`Progress`], and notifies the quotas, the watches and the keeper of the new state.
     fn publish(&self, applied_index: Index, summary: &StateSummary, outcomes: &mut Outcomes) {
         let progress = &self.progress;
         progress.revision.fetch_max(summary.revision, Ordering::Relaxed);

@@ -39,7 +39,7 @@ pub struct Place {
 }
 
 impl Pending {
-    /// Makes an empty table whose outcomes leave through `replies`.
+    /// Makes an empty table that delivers outcomes through `replies`.
     pub fn new(replies: Replies) -> Self {
         Self { table: Arc::default(), replies }
     }

@@ -238,7 +238,7 @@ impl<T: Send + 'static> Stage<T> {
         drop(messages);
     }
 
-    /// Claims the next turn if the deadline has passed, and otherwise sleeps until then.
+    /// Sleeps until the deadline. If it has already passed, claims the next turn for this thread instead.
     ///
     /// Waking up does not claim the turn yet. The caller checks the deadline again, because a turn on another thread
     /// may have moved it.

@@ -54,7 +54,7 @@ pub struct WalThread {
     pub queue: WalQueue,
     /// The driver, which waits for writes to be durable.
     pub driver: DriverHandle,
-    /// The disk's free space. It deletes spare files when the disk is full.
+    /// Tracks the free space, and deletes spare files when the disk is full.
     pub space: Arc<Space>,
     /// Detects a slow or hung disk.
     pub health: Arc<DiskHealth>,

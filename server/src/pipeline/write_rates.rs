@@ -57,7 +57,7 @@ impl Rates {
     }
 
     /// Adds applied writes to the meter, each at the time when it was proposed. Using the current time would inflate
-    /// the rate of a member that is catching up, and so applies hours of writes in seconds.
+    /// the rate while a member catches up, because it may then apply hours of writes in seconds.
     pub fn applied(&self, events: Vec<QuotaEvent>, metrics: &Metrics) {
         let wall_now_ms = jiff::Timestamp::now().as_millisecond();
         self.with(|meter, now_ms| {

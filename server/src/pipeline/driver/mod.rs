@@ -2,7 +2,7 @@
 //!
 //! The core only computes. In each turn, the driver feeds it all waiting inputs and the time, and then lets it
 //! *settle*: the core returns its effects, and the driver passes each to its stage, peer or client. Feeding all inputs
-//! before settling is what puts many commands into one entry.
+//! before settling is what batches many commands into one entry.
 //!
 //! The driver never blocks, because it also sends the heartbeats.
 
