@@ -2,7 +2,7 @@
 //!
 //! 1. One key whose value is in memory takes one lookup, and no view.
 //! 2. A list in key order is read from the index slice by slice.
-//! 3. A list with filters or another order holds all its versions at once, under the budget of bytes.
+//! 3. A filtered or sorted list collects all its index entries first, and charges them to the memory budget.
 //!
 //! Each plan checks the permission and chooses the revision without releasing the state's lock in between.
 
@@ -199,7 +199,7 @@ impl Reads {
         self.pages.put(revision, next_key.into(), request.range_end.clone(), left);
     }
 
-    /// Fetches, filters, sorts and cuts the list, in the order in which etcd does.
+    /// Fetches, filters, sorts and truncates the list. etcd does these steps in the same order.
     async fn list_filtered_and_sorted(&self, request: &RangeRequest, list: List) -> Result<RangeReply, Error> {
         let List { range, view, revision, totals } = list;
         let limit = limit(request);
@@ -210,7 +210,7 @@ impl Reads {
         let seat = list_seat(self.queues.as_ref()).await;
         let budget = self.reserve(totals.keys * limits::ARRANGED_KEY_BYTES + value_bytes).await;
 
-        // Without filters or an explicit order, etcd sorts only the first keys: one more than the limit.
+        // Without filters or an explicit order, etcd sorts only the first `limit + 1` keys.
         let is_limited_before_sort = request.sort_order() == SortOrder::None && !has_filters(request);
         let fetch_limit = if is_limited_before_sort { limit.saturating_add(1) } else { u64::MAX };
         let mut items = self.fetch(&view, range, fetch_limit).await?;

@@ -150,7 +150,8 @@ impl Reads {
         Ok(loaded)
     }
 
-    /// Loads and caches whole frames while the cache has room. Removes the revisions that it returns from `lacking`.
+    /// Loads and caches whole frames while the cache has room. Returns the wanted records that it has found, and
+    /// removes their revisions from `lacking`.
     ///
     /// A list is ordered by key, but the database stores records by revision. Without this, a list would read the same
     /// frame again for each of its records.
