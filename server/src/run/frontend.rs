@@ -18,7 +18,7 @@ use std::sync::Arc;
 pub(super) struct Frontend<'a> {
     config: &'a Config,
     pub(super) listeners: Listeners,
-    /// The open member, through which the services reach it. It is empty during a reopening.
+    /// The slot through which the services reach the open member. It is empty during a reopening.
     pub(super) current: CurrentMember,
     http: http::Shared,
     pub(super) metrics: Arc<Metrics>,

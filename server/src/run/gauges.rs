@@ -1,4 +1,4 @@
-//! Updates the metrics that no request updates, once a second and before every scrape.
+//! Samples the metrics that are not maintained on the request path, once a second and before every scrape.
 
 use crate::admission::{request_budget, response_budget};
 use crate::member::Member;

@@ -14,8 +14,8 @@ use anyhow::{Error, Result, bail};
 use axum::Router;
 use std::sync::Arc;
 
-/// Repairs the member and restarts the program, if the `error` of its start is damage. It returns `Ok` only if a stop
-/// signal has interrupted the repair.
+/// Repairs the member and restarts the program, if its start has failed with an `error` that indicates damage. It
+/// returns `Ok` only if a stop signal has interrupted the repair.
 ///
 /// The caller must already be serving the peer and metrics URLs through `current`.
 ///
