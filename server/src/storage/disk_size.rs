@@ -10,7 +10,7 @@ use std::path::Path;
 
 const MIB: u64 = 1 << 20;
 
-/// On a small disk, two WAL segments together take the disk's size divided by this number.
+/// The part (1/n) of a small disk that two WAL segments take together.
 const TWO_SEGMENTS_SHARE: u64 = 64;
 
 /// The size of a file system, in bytes.

@@ -2,7 +2,7 @@
 //! the snapshots that it retains.
 //!
 //! A file is pinned for one of three reasons:
-//! - It was offered to a peer. The peer may vanish, so this pin expires unless its requests renew it.
+//! - It was offered to a peer. The peer may vanish, so this pin expires unless the peer keeps requesting files.
 //! - This member is fetching it. This pin lasts until the member fetches another snapshot.
 //! - A local reader, such as a backup, holds it. This pin lasts until its [`Held`] is dropped.
 

@@ -131,7 +131,7 @@ impl Space {
         self.ok_or_log(free_space::resize_ballast(&self.disk, bytes)).unwrap_or(true)
     }
 
-    /// Deletes the files that are kept only for operators.
+    /// Deletes the databases that were set aside, and the files that are kept only for operators to inspect.
     pub fn delete_evidence(&self) {
         let _exclusive = self.ballast_grows_from.lock();
         let aside_bytes = folder::remove_aside(&self.disk.resolve(MEMBER_DIR));

@@ -3,8 +3,8 @@
 //! Opening the WAL replaces segments, opening sled writes to its files, and a replay deletes the generations after the
 //! checkpoint. Any of these files may hold the last copy of acknowledged writes, or the only proof that the WAL has
 //! lost them. So a start first *rehearses*: it restores the checkpoint without opening sled, replays the WAL, and
-//! compares the result with the [`Evidence`], which is what the database and the snapshots show about the WAL. Usually
-//! the member can run on the resulting state, so the WAL is replayed only once.
+//! compares the result with the [`Evidence`]: the writes that the WAL must contain, according to the database and the
+//! snapshots. Usually the member can run on the resulting state, so the WAL is replayed only once.
 //!
 //! A rehearsal has to write if it exceeds memory or rebuilds the database. These writes go to an [`Overlay`], and are
 //! discarded. If the overlay has no room, the start cannot tell whether the WAL is complete, and refuses.
@@ -94,7 +94,7 @@ impl From<Fatal> for Refused {
     }
 }
 
-/// One comparison of the WAL with one reading of the evidence.
+/// One attempt to check the WAL against the evidence, which was read either quickly or exactly.
 struct Examination<'a> {
     disk: &'a RealDisk,
     settings: &'a Settings,

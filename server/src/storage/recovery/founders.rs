@@ -1,7 +1,7 @@
 //! The cluster's first members, written down at the first start so that later starts need no `--initial-cluster`.
 //!
 //! The file is needed until the cluster commits its first entry, which lists the members. That requires a quorum, and a
-//! member may be restarted many times before there is one.
+//! member may be restarted many times before a quorum forms.
 
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, ensure};

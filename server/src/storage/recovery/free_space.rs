@@ -49,7 +49,8 @@ impl fmt::Display for Freed {
     }
 }
 
-/// Deletes the least important kind of files that is left, but never the ballast. Call it again to free more.
+/// Deletes the next group of expendable files, least important first, but never the ballast. Call it again to free
+/// more.
 ///
 /// # Errors
 ///

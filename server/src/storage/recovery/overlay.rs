@@ -19,8 +19,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// Blocks in memory may take up to the process's memory divided by this number. The replay needs the same amount for
-/// its values.
+/// The part (1/n) of the process's memory that blocks may take. The replay needs an equal part for its values.
 const MEMORY_SHARE: u64 = 4;
 
 /// A store that never changes the database below it.
@@ -70,7 +69,7 @@ impl<'a> Overlay<'a> {
         self.has_written.get()
     }
 
-    /// Whether it has refused a write, since disk and memory were full.
+    /// Whether a write has failed because both disk and memory were full.
     pub(super) fn lacks_room(&self) -> bool {
         self.lacks_room.get()
     }

@@ -25,8 +25,8 @@ use std::os::unix::fs::MetadataExt;
 /// The folder into which the snapshot is fetched.
 pub const FETCHED_DIR: &str = "member/fetched";
 
-/// The folder that keeps the damaged files of the last repair. With `--wal-dir`, the WAL's files go to a subfolder
-/// `damaged` of that folder instead.
+/// The folder that keeps the damaged files of the last repair. With `--wal-dir`, the WAL's files go to
+/// `<wal-dir>/damaged` instead.
 pub const DAMAGED_DIR: &str = "member/damaged";
 
 const DAMAGED: &str = "damaged";
@@ -34,7 +34,7 @@ const DAMAGED: &str = "damaged";
 /// This file exists while files are replaced.
 pub(super) const REPAIR_MARKER: &str = "member/repairing";
 
-/// The facts that the intact files of a damaged directory still hold.
+/// What can still be read from a damaged data directory.
 #[derive(Debug, Default)]
 pub struct Remains {
     /// The identity, if its file is intact.
@@ -105,7 +105,7 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     Ok(disk.sync_dir(MEMBER_DIR)?)
 }
 
-/// Removes the files that the last finished repair has kept, and records durably that a new one has begun.
+/// Removes the files that the last finished repair has kept, and records durably that a new repair has begun.
 fn mark_under_way(disk: &RealDisk, settings: &Settings) -> Result<()> {
     // Skip this if the previous repair was interrupted: the folders then hold the member's original files.
     if !disk.resolve(REPAIR_MARKER).try_exists()? {
@@ -145,7 +145,7 @@ fn damaged_snap_dir() -> String {
 }
 
 /// Deletes the WAL and the snapshots that a finished repair has replaced, and returns their bytes. Their folder stays,
-/// since [`last_repair_time`] reads its time.
+/// since [`last_repair_time`] reads its modification time.
 pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
     if folder::is_there(&disk.resolve(REPAIR_MARKER))? {
         return Ok(0);

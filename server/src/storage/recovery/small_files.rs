@@ -1,8 +1,8 @@
 //! The small files beside the WAL and the snapshots.
 //!
 //! Only a start reads these files, so damage would go unnoticed until the member fails to start. A running member
-//! therefore keeps their content in memory, and the scrubber compares the files with it and rewrites them if they
-//! differ.
+//! therefore keeps their content in memory, and the scrubber compares the files with that copy and rewrites them if
+//! they differ.
 
 use super::identity::{self, Identity};
 use super::{Settings, founders, wal_pair, wal_tag};
@@ -17,7 +17,7 @@ use std::io::{self, ErrorKind};
 /// So if only this file exists, the founders' file was lost.
 pub const ADVERTISED: &str = "member/advertised";
 
-/// A small file and what it must hold.
+/// A small file and its expected content.
 #[derive(Clone, Debug)]
 pub struct SmallFile {
     /// Its path in the data directory.
@@ -38,7 +38,7 @@ impl SmallFile {
         Some(Self::new(path.to_owned(), disk::read(disk, path).ok()?))
     }
 
-    /// Compares the file on the disk with what it must hold.
+    /// Compares the file on the disk with its expected content.
     ///
     /// # Errors
     ///

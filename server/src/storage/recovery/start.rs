@@ -3,7 +3,7 @@
 //! The order upholds three invariants:
 //! - The directory is locked before its owner is checked, and stays locked while the member runs.
 //! - The WAL, the snapshots and the database change only after they were compared with each other.
-//! - A first start writes the identity after the WAL and the founders, so an interrupted one can begin again.
+//! - A first start writes the identity after the WAL and the founders, so it can be repeated if it is interrupted.
 
 use super::database::{self, Restored};
 use super::examine::{Examined, Replayed, examine};
@@ -251,13 +251,13 @@ impl Attempt<'_> {
     }
 }
 
-/// The damage that has made the start rebuild the database.
+/// Returns the database's damage, if the database was rebuilt because of damage.
 fn database_damage(restored: &Restored) -> Option<Damage> {
     let Some(Unusable::Damaged(_)) = restored.rebuilt else { return None };
     Some(Damage { path: STORE_DIR.to_owned(), error: Fatal::EngineLost("the database has failed its checks".into()) })
 }
 
-/// The damage that has made the start fall back to an older snapshot, or to the WAL alone.
+/// Returns the damaged snapshot files, if the start had to fall back to an older snapshot or to the WAL alone.
 fn snapshot_damage(disk: &RealDisk, base: &Base<RealDisk>) -> Result<Vec<Damage>> {
     let recorded = base.recovered.recorded_snapshot;
     let has_recorded_snapshot = recorded.is_none_or(|(index, _)| index <= base.snapshot_index());

@@ -74,13 +74,13 @@ impl Unsynced {
         Ok(())
     }
 
-    /// Adds the missing syncs as the cause of an error, if they can have caused it.
+    /// Adds a hint about `--unsafe-no-fsync` to an error that lost writes may have caused.
     pub(super) fn explain(self, error: anyhow::Error) -> anyhow::Error {
         if self == Self::InEarlierBoot && error.is::<Damaged>() { error.context(DAMAGE_CAUSE) } else { error }
     }
 }
 
-/// Makes the files in one folder durable, and their names.
+/// Syncs each file in a folder, and then the folder itself.
 fn sync_files(disk: &RealDisk, dir: &str) -> Result<()> {
     for name in disk.list(dir)? {
         let path = join(dir, &name);

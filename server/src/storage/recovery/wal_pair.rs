@@ -1,8 +1,8 @@
 //! Ties a data directory to the WAL in `--wal-dir`, so that a member never starts with another member's WAL.
 //!
 //! Each of the two folders contains a file `pair`, whose content is a [`Tie`]: a random name that both files share, and
-//! the path that the other folder had at the last start. The names decide whether the folders belong together. If they
-//! do not, the paths show whether the cause is a wrong flag or damage.
+//! the path that the other folder had at the last start. The names decide whether the folders belong together. If the
+//! names differ, the paths show whether the cause is a wrong flag or damage.
 //!
 //! A WAL inside the data directory needs no such file. It cannot be unmounted separately, and its [`wal_tag`]
 //! distinguishes it from another member's WAL.

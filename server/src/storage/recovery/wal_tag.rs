@@ -32,7 +32,7 @@ pub fn is_in(disk: &impl Disk, dir: &str) -> io::Result<bool> {
     Ok(read(disk, dir)?.is_some())
 }
 
-/// Gives both folders of an open WAL the same tag: a new one if the WAL `is_new`, or if neither has one.
+/// Writes the same tag to the member's folder and the WAL's folder. An existing tag is reused, unless the WAL `is_new`.
 pub(super) fn write(disk: &RealDisk, is_new: bool) -> io::Result<()> {
     let stored = read(disk, MEMBER_DIR)?.or(read(disk, WAL_DIR)?);
     let tag = match stored {

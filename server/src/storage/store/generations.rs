@@ -92,7 +92,7 @@ impl SledStore {
         self.may_write.store(may_write, Relaxed);
     }
 
-    /// Whether the store was lost because a call did not return, which says nothing about its files.
+    /// Whether the store was lost because a call did not return. Its files may still be intact.
     pub fn has_hung(&self) -> bool {
         self.has_hung.load(Relaxed)
     }
@@ -126,7 +126,7 @@ impl SledStore {
         self.folder(id).join(LOG)
     }
 
-    /// Sets the bound on the blocks in sled's caches, and trims them towards their minimum. Call it regularly.
+    /// Sets the size limit of sled's caches, and shrinks them towards their minimum size. Call it regularly.
     pub fn tend_caches(&self, bytes: u64) {
         self.generations.tend_caches(bytes, &self.workers);
     }

@@ -1,7 +1,7 @@
 //! Threads that call sled: a call that hangs blocks one of them, never a thread of the member itself.
 //!
 //! The most recently used thread takes the next call. This saves memory: the allocator keeps freed memory for each
-//! thread, so a few busy threads need less than all threads would if they took turns.
+//! thread, so it is best to concentrate the work on a few threads.
 
 use crate::allocator;
 use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS, TIDY_INTERVAL};
@@ -28,7 +28,7 @@ pub(super) struct Workers {
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// Each thread waits on its own variable, so that a caller can choose which one wakes.
+    /// Each thread waits on its own condition variable, so that a caller can choose which one wakes.
     arrived: [Condvar; STORE_WORKERS],
 }
 

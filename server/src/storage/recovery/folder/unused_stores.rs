@@ -60,8 +60,8 @@ pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Moves other programs' files from a `renamed` folder back to its `former` path. `folder` says which names are
-/// Mechi's.
+/// Moves other programs' files from a `renamed` folder back to its `former` path. `folder` is the kind of folder, which
+/// determines the names that belong to Mechi.
 ///
 /// A failure is only logged: the files are then still in the renamed folder.
 pub fn return_foreign(folder: Folder, renamed: &Path, former: &Path) {

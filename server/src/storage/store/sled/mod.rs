@@ -45,7 +45,7 @@ const EPOCH_FLUSHES: usize = 8;
 /// The smallest cache that sled accepts.
 const CACHE_BYTES: u64 = 256;
 
-/// sled's log. It is locked as long as any of sled's threads uses it.
+/// The name of sled's log file, which stays locked while any of sled's threads uses it.
 pub(crate) const LOG: &str = "db";
 
 /// When sled opens a database, it may overwrite this many bytes at the end of the log: two of its segments.
