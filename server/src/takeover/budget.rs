@@ -17,7 +17,7 @@ use mechi_etcd::wal;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The space for the takeover of some data.
+/// The disk space that a takeover needs for a given amount of data.
 #[derive(Clone)]
 pub(super) struct Budget {
     directory: Directory,
@@ -36,14 +36,14 @@ impl Budget {
     /// The disks lack that space. The message has the needed and the free bytes.
     pub(super) fn of_switch(directory: &Directory, data: Tally) -> Result<Self> {
         let (total, _) = disk_bytes(directory.disk.root())?;
-        let reserve = member_needs(total, data.bytes);
+        let reserve = free_bytes_for_member(total, data.bytes);
         let budget = Self { directory: directory.clone(), data, reserve, is_beside_etcd: false };
         budget.check("a takeover", "make room, or compact etcd")?;
 
         if has_own_wal_disk(directory)? {
             let wal_dir = directory.disk.resolve(WAL_DIR);
             let (total, free) = disk_bytes(&wal_dir)?;
-            let needed = member_needs(total, 0);
+            let needed = free_bytes_for_member(total, 0);
             ensure!(
                 free >= needed,
                 "a takeover needs {} MiB of free disk space for the WAL beside etcd's, and {} has {} MiB: make room",
@@ -127,7 +127,7 @@ impl Budget {
 
 /// How much free space a member needs for its ballast, its WAL and its next snapshot, if it has `live` bytes of data on
 /// a disk of `total` bytes.
-fn member_needs(total: u64, live: u64) -> u64 {
+fn free_bytes_for_member(total: u64, live: u64) -> u64 {
     // A file system without a size reports 0.
     let total = Some(total).filter(|total| *total > 0);
     keeper::bytes_to_grow(&Policy::for_disk(total, space::segment_bytes(total)), live)

@@ -59,7 +59,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
     Ok(Some(warnings))
 }
 
-/// The error message for a directory into which etcd's files were moved back after the takeover had moved them aside.
+/// The error message for when the operator has put etcd's files back after the takeover moved them aside.
 pub(super) fn put_back_message(config: &Config) -> String {
     let shown = config.data_dir.display();
     format!(
@@ -77,7 +77,7 @@ pub(super) fn check_start_without_takeover(config: &Config, directory: &Director
 /// Refuses to start an empty cluster if the files suggest that the operator meant to start on existing data.
 fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
     let shown = config.data_dir.display();
-    // Opening the member reports what is wrong with a directory that is not blank.
+    // Only a blank directory is checked here. Any other is checked when the member is opened.
     if !matches!(is_blank(&config.data_dir), Ok(true)) {
         return Ok(());
     }
@@ -172,9 +172,9 @@ pub(super) fn check_decision(standing: &Standing, chosen: &Log) -> Result<()> {
 
     let revision = own.revision();
     let chosen_revision = chosen.revision();
-    // Two kinds of members follow even if their own revision is higher. A fenced member has already locked etcd out,
-    // and the others may need it for their quorum. An unfit member's log is not trusted, so its revision proves
-    // nothing.
+    // Two kinds of members adopt the chosen log even if their own revision is higher. A fenced member has already
+    // locked etcd out, and the others may need it for their quorum. An unfit member's log is not trusted, so its
+    // revision proves nothing.
     let must_follow = matches!(standing.stage, Stage::Unfit | Stage::Fenced);
     ensure!(
         revision <= chosen_revision || must_follow,

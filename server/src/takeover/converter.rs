@@ -160,8 +160,8 @@ impl Converter {
         slot.as_ref().context("the preparation is gone")?.convert(state, wanted, tombstones, source)
     }
 
-    /// Brings the preparation's database to the chosen `state`, and makes it the member's. If that is not possible, the
-    /// member builds its database when it opens.
+    /// Updates the preparation's database to the chosen `state`, and moves it into place as the member's database. If
+    /// that is not possible, the member builds its database when it opens.
     pub(super) fn install(&self, state: Option<u64>) -> Result<()> {
         let disk = &self.directory.disk;
         match self.finish(state) {
@@ -184,7 +184,7 @@ impl Converter {
         prepared.finish(&manifest)
     }
 
-    /// Closes the preparation; returns the heads of its records.
+    /// Closes the preparation; returns its records without their values.
     pub(super) fn close(&self) -> Result<Vec<Head>> {
         self.prepared.lock().take().context("the preparation cannot be read")?.close()
     }
@@ -202,7 +202,8 @@ impl Converter {
         }
     }
 
-    /// Like [`Self::fit`] for a member's own state; it also sets a preparation aside that would exceed the budget.
+    /// Like [`Self::fit`] for a member's own state; the preparation is also set aside if extending it would exceed the
+    /// budget.
     fn fit_within_budget(
         &self,
         slot: &mut Option<Prepared>,

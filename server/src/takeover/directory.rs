@@ -71,7 +71,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// The record of a fenced member that does not have its own files yet.
+    /// The record of a fenced member, before Mechi's files are installed.
     pub(super) fn unfinished(standing: &Standing) -> Self {
         Self { standing: Some(standing.clone()), is_installed: false }
     }
@@ -145,7 +145,7 @@ impl Directory {
         }
     }
 
-    /// The folders that get a [`KEPT`]: the data directory, and a separate `--wal-dir`.
+    /// The folders in which a [`KEPT`] subfolder is created: the data directory, and a separate `--wal-dir`.
     fn kept_parents(&self) -> impl Iterator<Item = PathBuf> {
         [self.disk.root().to_owned()].into_iter().chain(self.separate_wal())
     }
@@ -206,7 +206,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Checks that this user may write to all that the fence and the new member change.
+    /// Checks that this user may write to every path that the takeover will change.
     fn check_writable(&self) -> Result<()> {
         let mut paths: Vec<PathBuf> = self.kept_parents().collect();
         paths.push(self.path(MEMBER));
@@ -228,7 +228,7 @@ impl Directory {
         Ok(if is_replaced { None } else { Some(record) })
     }
 
-    /// Whether etcd's WAL was begun by a restore, and is not the one that `record` has taken over.
+    /// Whether etcd's WAL was created by a snapshot restore after the takeover that `record` describes.
     fn is_restored_after(&self, record: &Record) -> bool {
         let read = wal::read_as(&self.disk.resolve(WAL_DIR), Index::MAX, Ending::AnyRecord, &mut |_| {});
         let Ok(found) = read else { return false };
@@ -411,7 +411,7 @@ impl Directory {
         self.store(&Record { standing: Some(standing.clone()), is_installed: true })
     }
 
-    /// Makes `member/` and the folder of the WAL, which must not hold another member's.
+    /// Creates `member/` and the WAL's folder. Fails if that folder holds another member's WAL.
     fn make_member_folders(&self) -> Result<()> {
         let wal = self.disk.resolve(WAL_DIR);
         let tie = wal_pair::Tie::read(&self.disk, WAL_DIR)?;
@@ -427,7 +427,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Turns the folder of the states into that of the member's snapshots, with one snapshot.
+    /// Deletes all states except that of `log`, and renames their folder to become the member's snapshot folder.
     fn install_state(&self, log: &Log) -> Result<()> {
         let name = state_file(log.state);
         if self.holds(log.state)? {

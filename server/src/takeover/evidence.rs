@@ -3,9 +3,9 @@
 //! Keys are compared through their revision history. Users, roles, leases and alarms (the *items*) are compared through
 //! the manifests of the converted snapshots. Both comparisons can be repeated after a restart.
 //!
-//! Once etcd has compacted the history, however, only the hashes that the running etcds report can show that their keys
-//! are equal. These hashes are unavailable after the etcds have been replaced, so the result of comparing them is
-//! stored on disk.
+//! Once etcd has compacted the history, however, keys can be compared only through the hashes that the running etcds
+//! report. These hashes are unavailable after the etcds have been replaced, so the result of comparing them is stored
+//! on disk.
 
 use super::decide::{Stage, Standing};
 use super::directory::{self, Directory, EVIDENCE, STATES};

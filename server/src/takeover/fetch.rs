@@ -27,7 +27,7 @@ pub(super) struct Fetch<'a> {
 }
 
 impl Fetch<'_> {
-    /// Copies a state. `progress` gets the number of copied chunks, and that of all chunks to copy.
+    /// Copies a state. `progress` gets the number of chunks copied so far, and the total.
     pub(super) async fn state(&self, state: u64, progress: impl Fn(u64, u64)) -> Result<()> {
         let manifest_name = state_file(state);
         let manifest_bytes = self.asker.file(self.url, &manifest_name).await?;

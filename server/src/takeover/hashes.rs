@@ -1,7 +1,7 @@
 //! Asks the members that still run etcd for their HashKV, on their peer URLs.
 //!
-//! A replaced member may wait a long time for the others, and meanwhile they compact the revisions at which it could
-//! compare its keys with theirs. So, as soon as it starts, it finds out which of them agree with each other.
+//! A member that already runs Mechi may wait a long time for the others. Meanwhile they compact the history that it
+//! would need to compare their keys. So, as soon as it starts, it asks for their hashes to see which of them agree.
 
 use super::decide::Log;
 use super::limits::{HASH_ATTEMPTS_MAX, HASH_TIME_MAX, POLL_INTERVAL, RETRY_PAUSE};

@@ -79,6 +79,6 @@ pub(super) const SWITCH_TIME: Duration = Duration::from_millis(1_500);
 /// What a kubelet adds to the pause: it notices the end of a container, and starts the next.
 pub(super) const KUBELET_TIME: Duration = Duration::from_secs(3);
 
-/// A preparation is discarded once the records in it that etcd has since compacted exceed both this size and three
-/// quarters of the preparation.
+/// Prepared records become garbage when etcd compacts them. A preparation is discarded once its garbage exceeds both
+/// this size and three quarters of its total size.
 pub(super) const GARBAGE_BYTES_MAX: u64 = 16 << 20;

@@ -85,7 +85,7 @@ pub struct Takeover<'a> {
     converter: Converter,
     report: Report,
     _lock: File,
-    /// Keeps etcd out from before its files are read until they are moved.
+    /// The lock on etcd's database. It keeps etcd from starting while its files are read and moved.
     _etcd_lock: Option<File>,
 }
 
@@ -104,7 +104,7 @@ struct Agreement {
     files: Option<Files>,
     asker: Asker,
     heard: Arc<Mutex<Heard>>,
-    /// Receives the voters that run etcd with equal keys, while that comparison is under way.
+    /// Receives the ids of the running etcds whose key hashes agree. `None` unless that comparison is under way.
     hash_comparison: Option<oneshot::Receiver<Vec<u64>>>,
     has_prepared: bool,
 }
@@ -154,8 +154,8 @@ impl<'a> Takeover<'a> {
         Ok(Some(Self { config, directory, recorded, converter, report, _lock: own_lock, _etcd_lock: etcd_lock }))
     }
 
-    /// Serves peers and probes until the data directory is a member's own. Awaits `on_waiting` once the member has read
-    /// its files. May be cancelled at any time.
+    /// Serves peers and probes until the data directory is converted. Awaits `on_waiting` once the member has read its
+    /// files. May be cancelled at any time.
     ///
     /// # Errors
     ///
@@ -244,7 +244,7 @@ impl<'a> Takeover<'a> {
         }
     }
 
-    /// Adds to this member's standing what it can find out about its own data and that of the `others`.
+    /// Compares this member's data with that of the `others`, and records the results in its standing.
     async fn gather_evidence(&self, agreement: &mut Agreement, others: &[Standing], heard: &Heard) -> Result<()> {
         let Agreement { own, files, asker, hash_comparison, .. } = agreement;
         if let Some(etcds) = hash_comparison.as_mut().and_then(|result| result.try_recv().ok()) {
@@ -281,7 +281,7 @@ impl<'a> Takeover<'a> {
             }
         }
 
-        // The report that this member is waiting tells the operator to replace the next member. So delay that report
+        // When this member reports that it is waiting, the operator replaces the next member. So delay that report
         // until the preparation and the comparison of hashes are done, and at least one peer has been polled.
         if !is_unprepared && !heard.is_empty() {
             let has_etcd_majority = hashes::running(&own.log, heard).len() >= own.log.quorum();
@@ -424,8 +424,8 @@ impl<'a> Takeover<'a> {
         Ok(false)
     }
 
-    /// Makes the standing after a `step` durable, with the fence if there is none yet. It does not yield, so that a
-    /// signal never interrupts the fence.
+    /// Durably stores the `standing` that results from `step`, and fences the directory if it is not fenced yet. It
+    /// does not yield, so that a signal never interrupts the fence.
     fn record(&mut self, standing: Standing, step: &Step) -> Result<()> {
         if let Step::Decide(chosen) = step {
             check_decision(&standing, chosen)?;
@@ -459,7 +459,7 @@ impl Drop for Takeover<'_> {
 fn has_unfinished_record(directory: &Directory) -> Result<bool> {
     match directory.record() {
         Ok(record) => Ok(record.is_some_and(|record| !record.is_installed)),
-        // A member that has its own files needs the record only to tell late members the decision.
+        // The takeover has finished here, so the record is needed only to tell late members which log was chosen.
         Err(why) if directory.has(identity::PATH)? => {
             tracing::warn!(error = format!("{why:#}"), "members that still run etcd cannot follow this one");
             Ok(false)

@@ -1,5 +1,5 @@
-//! Fetches from the other members, over HTTP on their peer URLs, their *standings* (summaries of their logs and their
-//! progress) and the files of their *states* (converted snapshots).
+//! An HTTP client for the other members' peer URLs. It fetches their *standings* (summaries of their logs and progress)
+//! and their *states* (converted snapshots).
 //!
 //! Members send each other no messages. Each one publishes its standing (see [`super::routes`]) and polls the others,
 //! so a lost or late response only delays a step. Polling is fast while writes may be paused, and slow otherwise.
@@ -187,7 +187,7 @@ impl Asker {
         }
     }
 
-    /// Finds out which program runs at a URL that knows of no takeover; `None` if the probe fails.
+    /// Finds out which program runs at a URL that does not serve [`PATH`]; `None` if the probe fails.
     async fn identify(&self, url: &Url) -> Option<NoAnswer> {
         let member = pb::Member::default();
         let mut probes = peer_probe::survey([(&member, vec![url.clone()])], &self.config, self.tls.as_deref()).await;

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 /// The result of reading etcd's files.
 pub(super) struct Reading {
     pub(super) stopped: Arc<Stopped>,
-    /// Whether its older records are the preparation's, and were not read from etcd's database.
+    /// Whether the older records were taken from the preparation instead of etcd's database.
     pub(super) is_anchored: bool,
 }
 

@@ -31,12 +31,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Prepares the member of `config` from the snapshot of its cluster in `file`. `report` gets lines about the progress.
-/// Returns the findings, a line for each.
+/// Makes the preparation from the cluster snapshot in `file`. Calls `report` with progress messages, and returns one
+/// line for each finding.
 ///
 /// # Errors
 ///
-/// A start would be refused, or the result is not what etcd has. The message says what to do.
+/// A start would be refused, or the converted data differs from etcd's. The message says what to do.
 pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Result<Vec<String>> {
     let directory = Directory::new(config);
     check_directory(config, &directory)?;
@@ -83,7 +83,7 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
     Ok(lines)
 }
 
-/// Checks that the data directory is still etcd's, and that this process has etcd's user.
+/// Checks that the data directory is still etcd's, and that this process runs as the same user as etcd.
 fn check_directory(config: &Config, directory: &Directory) -> Result<()> {
     let shown = config.data_dir.display();
     ensure!(directory.current_record()?.is_none(), "mechi has taken {shown} over, or has begun to: start the member");
@@ -110,7 +110,7 @@ fn check_member_and_space(config: &Config, directory: &Directory, stopped: &Stop
     budget
 }
 
-/// Says for how long writes would pause, if a start needs `read_time` for etcd's files.
+/// Estimates how long writes would pause. `read_time` is how long a start takes to read etcd's files.
 fn estimate_pause(verified: &Verified, read_time: Duration) -> String {
     // A start opens the preparation while it reads. After the switch, the member opens it again and builds its index.
     let before_switch = read_time.max(verified.open_time);
@@ -138,7 +138,7 @@ struct Verified {
     index_time: Duration,
 }
 
-/// Makes or extends the preparation, reads it back, and anchors it if it has etcd's `hash`.
+/// Makes or extends the preparation, reads it back, and records its anchor if its hash equals etcd's `hash`.
 fn prepare_and_verify(
     converter: &Converter,
     stopped: &Stopped,
@@ -198,18 +198,18 @@ fn user_of_lock_holder(file: &fs::Metadata) -> Option<u32> {
 }
 
 /// Checks that these keys have etcd's hash.
-fn check_hash(keys: &Mvcc, etcds: Hash) -> Result<()> {
-    let revision = if keys.revision() == etcds.newest { NEWEST_REVISION } else { etcds.newest };
+fn check_hash(keys: &Mvcc, etcd_hash: Hash) -> Result<()> {
+    let revision = if keys.revision() == etcd_hash.newest { NEWEST_REVISION } else { etcd_hash.newest };
     let mut job = HashJob::new(keys, revision)?;
     while job.step(keys)? {}
     let own = job.finish()?.hash;
 
     ensure!(
-        u64::from(own) == etcds.value,
+        u64::from(own) == etcd_hash.value,
         "the data has HashKV {own} at revision {}, and this member's etcd has {}. The snapshot is of another cluster, \
          or of a member with other keys: run `mechictl migrate check`",
-        etcds.newest,
-        etcds.value
+        etcd_hash.newest,
+        etcd_hash.value
     );
     Ok(())
 }
@@ -313,7 +313,7 @@ fn notes(config: &Config, stopped: &Stopped) -> Vec<String> {
     notes
 }
 
-/// The peer URLs that the other members have for this one, if its flags advertise none of them.
+/// Returns this member's peer URLs from etcd's member list, if the flags advertise none of them.
 fn unadvertised_peer_urls(config: &Config, stopped: &Stopped) -> Option<Vec<String>> {
     let log = first_standing(stopped).log;
     if log.members.len() <= 1 {

@@ -22,7 +22,7 @@ pub(super) struct Standing {
     pub(super) stage: Stage,
     /// The member accepts no vote of a lower ballot.
     pub(super) promised: Ballot,
-    /// The member's newest vote. It holds the state of that vote's log.
+    /// The member's newest vote. The member has the state of the voted log on its disk.
     pub(super) accepted: Option<Vote>,
     /// The log that the cluster begins with.
     pub(super) decided: Option<Log>,
@@ -66,7 +66,7 @@ pub(super) enum Stage {
     Unfit,
     /// It has read etcd's files.
     Read,
-    /// It holds the state of its log.
+    /// It has converted its data, and has the resulting state on its disk.
     Converted,
     /// etcd can no longer run on its directory.
     Fenced,
@@ -148,7 +148,7 @@ pub(super) fn next(own: &Standing, others: &[Standing]) -> Step {
     }
 
     match own.stage {
-        Stage::Read if have_reached(Stage::Read, own, &voters).len() >= own.log.quorum() => Step::Convert,
+        Stage::Read if voters_at_or_past(Stage::Read, own, &voters).len() >= own.log.quorum() => Step::Convert,
         Stage::Converted if can_fence(own, &voters) => Step::Fence,
         Stage::Fenced => {
             voters.retain(|voter| voter.stage == Stage::Fenced);
@@ -165,7 +165,7 @@ fn can_confirm(own: &Standing, voters: &[&Standing]) -> bool {
     are_keys_confirmed && is_confirmed_by(Standing::items_agree_with, own, voters)
 }
 
-/// Whether a `comparison` finds `own` equal to a majority, or to a voter that is confirmed itself.
+/// Whether, according to `comparison`, `own` matches a majority of the voters, or one voter that is already confirmed.
 fn is_confirmed_by(comparison: fn(&Standing, &Standing) -> Option<bool>, own: &Standing, voters: &[&Standing]) -> bool {
     let equal: Vec<&Standing> = voters
         .iter()
@@ -177,17 +177,17 @@ fn is_confirmed_by(comparison: fn(&Standing, &Standing) -> Option<bool>, own: &S
 
 /// Whether `own` is part of a majority that has converted, and whose newest log is confirmed.
 fn can_fence(own: &Standing, voters: &[&Standing]) -> bool {
-    let converted = no_newer_than_confirmed(have_reached(Stage::Converted, own, voters));
+    let converted = no_newer_than_confirmed(voters_at_or_past(Stage::Converted, own, voters));
     converted.len() >= own.log.quorum() && converted.iter().any(|voter| voter.log.member == own.log.member)
 }
 
-/// The voters at `stage` or beyond, without those whose keys contradict those of `own`.
-fn have_reached<'a>(stage: Stage, own: &Standing, voters: &[&'a Standing]) -> Vec<&'a Standing> {
+/// Returns the voters that have reached `stage`, except any whose keys contradict this member's.
+fn voters_at_or_past<'a>(stage: Stage, own: &Standing, voters: &[&'a Standing]) -> Vec<&'a Standing> {
     voters.iter().copied().filter(|voter| voter.stage >= stage && !voter.log.contradicts(&own.log)).collect()
 }
 
-/// The members whose logs are no newer than the newest confirmed one. If they are a majority, that log has every
-/// committed entry.
+/// Finds the newest confirmed log, and drops the members whose logs are newer. If a majority remains, that log has
+/// every committed entry.
 fn no_newer_than_confirmed(mut members: Vec<&Standing>) -> Vec<&Standing> {
     let confirmed = members.iter().filter(|member| !member.evidence.is_doubtful);
     let Some(newest) = confirmed.map(|member| member.log.last).max() else { return Vec::new() };
@@ -240,7 +240,7 @@ fn choose(own: &Standing, fenced: &[&Standing]) -> Step {
     Step::Wait
 }
 
-/// The log that the owner of a ballot proposes; `None` while the voters that have promised that ballot are too few.
+/// The log that the owner of a ballot proposes; `None` until enough voters have promised that ballot.
 fn propose(promisers: Vec<&Standing>, newest_vote: Option<&Vote>, quorum: usize) -> Option<Log> {
     if promisers.len() < quorum {
         return None;

@@ -5,8 +5,8 @@
 //! newer records, and the switch has to write only the newer ones. Prepared records that etcd has since compacted stay
 //! in the files as *garbage*, which the member drops when it loads its index.
 //!
-//! Invariants: a preparation has only committed records. Its manifest is written after its chunks and its database,
-//! and [`Prepared::open`] refuses one whose parts differ. It is used for a state only after [`Prepared::fit`] has
+//! Invariants: a preparation has only committed records. Its manifest is written after its chunks and its database, and
+//! [`Prepared::open`] checks that all three agree. A preparation is used for a state only after [`Prepared::fit`] has
 //! compared each record.
 
 use super::directory::{EVIDENCE, STATES, retained_file, state_file};
@@ -37,7 +37,7 @@ const MANIFEST: &str = "prepared";
 /// The folder of the database, in [`STATES`].
 pub(super) const STORE: &str = "store";
 
-/// Bytes of a record's summary in the file of a state's records.
+/// The size of one entry in the file that lists a state's records.
 const SUMMARY_BYTES: usize = 21;
 
 /// The state of etcd that a conversion must reproduce.
@@ -155,14 +155,14 @@ impl Prepared {
         self.heads.last().map(|head| head.summary.revision).unwrap_or_default()
     }
 
-    /// Checks that these records are the beginning of the `wanted` state, apart from garbage.
+    /// Checks that the prepared records are a prefix of the `wanted` state, apart from garbage.
     ///
     /// Returns the tombstones that must be appended to them. If etcd has deleted a prepared key and then compacted the
     /// deletion, no record of the state supersedes the prepared one. Without a tombstone, the key would reappear.
     ///
     /// # Errors
     ///
-    /// These records cannot begin that state, or are mostly garbage.
+    /// The prepared records are not a prefix of that state, or are mostly garbage.
     pub(super) fn fit(&self, wanted: Wanted<'_>) -> Result<Vec<Entry>> {
         let last = self.last();
         let Comparison { orphaned_keys, kept_bytes, garbage_bytes } = self.compare(wanted)?;
@@ -183,8 +183,8 @@ impl Prepared {
         Ok(tombstones)
     }
 
-    /// Walks through these records and those of the `wanted` state together. Each prepared record must be the state's
-    /// next one, or one that etcd's compaction can have removed.
+    /// Compares the prepared records with those of the `wanted` state, in order. Each prepared record must either match
+    /// the state's next record, or have been removed by etcd's compaction.
     fn compare(&self, wanted: Wanted<'_>) -> Result<Comparison<'_>> {
         let compact_revision = wanted.meta.compact_revision;
         let expected = wanted.up_to(self.last());
@@ -265,8 +265,8 @@ impl Prepared {
         Ok(disk::write_atomic(&self.disk, &join(STATES, &state_file(state)), &manifest.encode())?)
     }
 
-    /// Brings the database to a state, and closes it. Returns `false`, and only closes it, if that state was not made
-    /// from this preparation.
+    /// Updates the database to `state`, and closes it. If `state` was not built on this preparation, closes the
+    /// database unchanged and returns `false`.
     pub(super) fn finish(mut self, state: &Manifest) -> Result<bool> {
         let Some(later) = state.chunks.strip_prefix(&self.chunks[..]) else {
             self.close()?;
@@ -340,7 +340,7 @@ fn store(disk: &RealDisk) -> SledStore {
 }
 
 /// Writes the `tombstones`, and the `wanted` records after revision `last`, as chunks that follow the `earlier` ones.
-/// `on_written` sees each of these records too. Returns a manifest of all chunks, which is not on the disk.
+/// `on_written` sees each of these records too. Returns a manifest of all chunks; the caller must store it.
 fn write_chunks(
     disk: &RealDisk,
     earlier: &[Chunk],
