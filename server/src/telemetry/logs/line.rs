@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-/// The line of an event.
+/// Formats an event as a log line.
 pub(super) fn of_event(event: &Event<'_>, now: SystemTime, console: bool) -> Arc<[u8]> {
     let mut fields = Fields::default();
     event.record(&mut fields);

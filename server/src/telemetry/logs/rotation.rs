@@ -25,7 +25,7 @@ pub(super) struct Rotated {
     /// The size in bytes at which the file is rotated.
     full_bytes: u64,
     old_files: Arc<OldFiles>,
-    /// Asks the thread that deletes and compresses old files to look at them.
+    /// Wakes the thread that deletes and compresses old files.
     tidy: SyncSender<()>,
 }
 

@@ -1,4 +1,4 @@
-//! When certificates expire: those in the member's files, and those that its clients use.
+//! Metrics on the expiry of the member's own certificates, and of its clients' certificates.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;

@@ -141,7 +141,7 @@ pub struct Method {
     handled: Vec<IntCounter>,
     /// The durations of whole calls, with `--metrics=extensive`.
     handling: Option<Histogram>,
-    /// For watches and keep-alives: streams that ended with a message that could not be read.
+    /// Counts the watch and keep-alive streams that ended because of an unreadable message.
     stream_failures: Option<IntCounter>,
 }
 
