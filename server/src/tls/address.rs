@@ -9,8 +9,8 @@ use tokio::task::spawn_blocking;
 
 /// Checks, as etcd does, that a certificate is for the address `from`. A certificate without names passes.
 ///
-/// A name passes if it resolves to the address, or if a reverse lookup of the address returns it. For a wildcard name,
-/// the host names in `members` that match it are resolved too, since many networks have no reverse DNS.
+/// A name passes if it resolves to the address, or if a reverse lookup of the address returns it. If the certificate
+/// has a wildcard name, the matching hosts in `members` are resolved too, since many networks have no reverse DNS.
 ///
 /// # Errors
 ///
@@ -54,8 +54,8 @@ async fn resolves_to(name: String, wanted: IpAddr) -> bool {
     addresses.iter().any(|address| address.ip().to_canonical() == wanted)
 }
 
-/// Whether `name` is the host name, or a wildcard for a domain above it. Only in this check does etcd let a wildcard
-/// stand for several labels.
+/// Whether `name` is the host name, or a wildcard for a domain above it. As in etcd, a wildcard may match several
+/// labels here, unlike in a normal TLS check.
 fn covers(name: &str, host: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let host = host.trim_end_matches('.').to_ascii_lowercase();

@@ -64,7 +64,8 @@ impl ClientCertificates {
         connection
     }
 
-    /// Forgets the certificates that are no longer used. Returns for each name the one that expires first.
+    /// Forgets the certificates that are no longer used. For each name, returns the validity of the certificate that
+    /// expires first.
     pub(super) fn first_to_expire(&self, now: i64) -> BTreeMap<String, Validity> {
         let mut uses = self.uses.lock();
 

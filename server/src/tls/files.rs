@@ -17,7 +17,7 @@ pub(super) struct CertificateId {
 /// The revoked certificates.
 pub(super) type Revoked = BTreeSet<CertificateId>;
 
-/// Adds flag and path to what is wrong with a file.
+/// Builds an error that names the file's flag and path, and the `reason`.
 pub(super) fn fault(file: &File, reason: impl std::fmt::Display) -> Fault {
     (file.flag, format!("--{}={}: {reason}", file.flag, file.path.display()))
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Certificates of clients whose expiry is reported. With more, those that expire last are left out.
+/// The maximum number of client certificates for which the expiry is reported. With more, those that expire last are
+/// left out.
 pub(super) const CLIENT_CERTIFICATES_MAX: usize = 256;
 
 /// How long a certificate is reported after its last connection. It covers a client that runs once a day.

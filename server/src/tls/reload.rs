@@ -72,7 +72,7 @@ impl Watched {
         let has_former_expired = self.former.iter().any(|ca| ca.accepted_until <= now);
         self.former.retain(|ca| ca.accepted_until > now);
 
-        // Files that still change are read at the next poll.
+        // Load new files only once they have stayed the same for two polls.
         let has_new_files = sum == self.polled_sum && sum != self.loaded_sum;
         if has_new_files || has_former_expired {
             self.loaded_sum = sum;

@@ -148,7 +148,7 @@ fn describe_missing_host(leaf: &Certificate, host: &str) -> String {
     }
 }
 
-/// If no certificate in the CA file can act as a CA, returns the reason for the first of them. A file that contains the
+/// If no certificate in the CA file can act as a CA, returns why the first one cannot. A file that contains the
 /// member's own certificate passes, because it is meant as a list of individually trusted certificates.
 fn unusable_authorities(setup: &Setup) -> Option<Refusal> {
     let is_usable = |ca: &Certificate| ca.check_signer(now()).is_ok() || ca.der == setup.listening_chain[0].der;

@@ -187,7 +187,7 @@ impl Builder {
         let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
 
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // Each setup has its own session ticket keys: no session outlives the files that allowed it.
+        // Each setup has its own session ticket keys: a session cannot be resumed after the files are reloaded.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
         Ok(Arc::new(config))
     }

@@ -206,8 +206,8 @@ fn base_params(subject: DistinguishedName, period: Period) -> Result<Certificate
     params.not_before = time(period.from);
     params.not_after = time(period.until);
 
-    // By default the serial number is made from the key, which a renewed certificate keeps; but no two certificates of
-    // a CA may have the same number.
+    // Use a random serial number, because no two certificates of a CA may share one. The default is derived from the
+    // key, which does not change when a certificate is renewed.
     let random = || RandomState::new().build_hasher().finish();
     let mut serial = [random().to_be_bytes(), random().to_be_bytes()].concat();
     // The number must be positive, and may have no leading zeros.
