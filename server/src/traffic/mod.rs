@@ -28,7 +28,8 @@ use std::time::{Duration, Instant};
 /// The remote end of a connection, in the form in which load reports name it.
 #[derive(Debug, Default)]
 pub struct Address {
-    /// The name in the client's certificate, or an empty string. It is reported as the user of calls that have no user.
+    /// The name in the client's certificate, or an empty string. Reports show it in place of the user name for
+    /// anonymous calls.
     certificate_name: Arc<str>,
     host: String,
     /// The port with its colon; empty for a unix socket.
@@ -99,7 +100,7 @@ impl Folders {
     }
 }
 
-/// The accounts of one member: the open window, and the last complete one.
+/// The load statistics of one member: the open window, and the last complete one.
 #[derive(Default)]
 pub struct Traffic {
     open: Mutex<Window>,
@@ -130,7 +131,7 @@ impl Window {
         self.latencies[bucket] += 1;
     }
 
-    /// Empties the accounts, and keeps their memory.
+    /// Resets the statistics, but keeps their allocations.
     fn clear(&mut self) {
         self.total = Cost::default();
         self.latencies.clear();
@@ -166,7 +167,7 @@ impl Traffic {
             window.prefixes.add(*hash, &[prefix], cost);
         }
 
-        // Each client and each connection also votes on the prefixes that it uses most.
+        // Track the most used prefix of each client and each connection, by a majority vote.
         let connection = window.connections.add(connection_hash, &connection_name, cost);
         let client = window.clients.add(client_hash, client_name, cost);
         for entry in [client, connection].into_iter().flatten() {
@@ -203,7 +204,7 @@ impl Traffic {
         last.revisions = revisions;
     }
 
-    /// The accounts of the last complete window, and the revisions that were made in it.
+    /// The statistics of the last complete window, and the revisions that were made in it.
     pub fn last(&self) -> (LoadResponse, Range<i64>) {
         let last = self.last.lock();
         let load = LoadResponse {

@@ -1,9 +1,10 @@
 //! Finds the names (clients, prefixes or keys) with the most load, using a table of fixed size. A name's load is called
 //! its *weight*.
 //!
-//! A name's hash chooses a bucket of a few slots. In a full bucket, a new name's weight is taken off the lightest
-//! slot's score, and the name gets that slot when the score is used up. So a name that outweighs the rest of its bucket
-//! stays. An entry counts only the load since it got its slot, so its figures are lower bounds.
+//! A name's hash chooses a bucket of a few slots. Each slot has a *score*, which grows with its name's weight. If the
+//! bucket is full, a new name's weight is subtracted from the lowest score, and the new name takes that slot once the
+//! score is used up. So a name that outweighs the rest of its bucket keeps its slot. An entry counts only the load
+//! since it got its slot, so its figures are lower bounds.
 
 use crate::limits::{LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX, SKETCH_SLOTS_MAX};
 use bytes::Bytes;
@@ -14,8 +15,7 @@ use std::collections::BTreeSet;
 /// The number of slots among which a name can be placed.
 const BUCKET_SLOTS: usize = 4;
 
-/// A client's most used prefix is reported only if its lead in the [`Vote`] exceeds the client's request count divided
-/// by this number.
+/// A client's most used prefix is reported only if it leads the [`Vote`] by more than `requests / LEAD_DIVISOR`.
 const LEAD_DIVISOR: u64 = 10;
 
 /// The load that one or more requests have caused.
@@ -79,7 +79,7 @@ struct Slot {
     score: u64,
 }
 
-/// The account of one name.
+/// The statistics of one name.
 #[derive(Default)]
 pub(super) struct Entry {
     name: Vec<u8>,
