@@ -207,8 +207,8 @@ impl Watches {
         }
     }
 
-    /// Wakes the hub, so that it ends watches that are no longer permitted, and dispatches the changes that a sweep
-    /// waits for.
+    /// Wakes the hub. It then ends the watches that are no longer permitted, and dispatches pending changes so that a
+    /// sweep can proceed.
     pub fn wake(&self) {
         self.0.notify(&mut self.0.inbox.lock());
     }

@@ -134,15 +134,15 @@ impl StreamInput {
     }
 }
 
-/// The member stops: watches end.
+/// The error for a stream that has ended, for example because the member is stopping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("etcdserver: server stopped")]
 pub struct Stopped;
 
 /// The client's side of a stream's requests.
 ///
-/// Each method that sends waits while the stream has too many unhandled requests, or its client does not read the
-/// responses. It fails with [`Stopped`] once the stream has ended.
+/// Sending waits while the stream has too many unhandled requests, or its client does not read the responses. It fails
+/// with [`Stopped`] once the stream has ended.
 #[derive(Clone, Debug)]
 pub struct Requests(Arc<RequestSender>);
 

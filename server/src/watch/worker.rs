@@ -32,8 +32,8 @@ pub(super) struct Worker {
 struct OpenStream {
     link: Arc<Link>,
     responses: mpsc::Sender<Queued>,
-    /// The number of permits of requests that were already handled. They are returned only when the stream has room for
-    /// responses, so a client that does not read cannot keep sending requests.
+    /// Permits that are still held for handled requests. They are returned only when the stream has room for responses,
+    /// so a client that does not read cannot keep sending requests.
     held_permits: usize,
 }
 
@@ -161,7 +161,8 @@ impl Worker {
         });
     }
 
-    /// Lets the clients that read their responses send further requests.
+    /// Returns the request permits of each stream that has room for responses, so that its client can send more
+    /// requests.
     fn return_permits(&mut self) {
         for open in self.streams.values_mut() {
             if open.held_permits > 0 && self.hub.has_room(open.link.stream) {
