@@ -236,6 +236,18 @@ pub(crate) const REPLAY_CLEANUP_MAX: Duration = Duration::from_secs(120);
 /// Interval at which the proxy checks whether they are gone.
 pub(crate) const REPLAY_CLEANUP_POLL: Duration = Duration::from_millis(200);
 
+/// Objects that a real cluster may have. The proxy lists them all before it deletes any.
+pub(crate) const CENSUS_OBJECTS_MAX: usize = 200_000;
+
+/// Objects in one page of that census.
+pub(crate) const CENSUS_PAGE_OBJECTS: usize = 500;
+
+/// Pause before a failed census starts again.
+pub(crate) const CENSUS_RETRY: Duration = Duration::from_secs(1);
+
+/// After so long a failed census is final.
+pub(crate) const CENSUS_RETRY_MAX: Duration = Duration::from_secs(60);
+
 /// How far one request moves the clock: ten years.
 pub(crate) const CLOCK_STEP_SECONDS_MAX: i64 = 10 * 365 * 86_400;
 

@@ -51,6 +51,37 @@ if api("POST", "/api/v1/namespaces/own/secrets", named("for-" + order["metadata"
     assert not cluster.exists("configmap/order") and not cluster.exists("namespace/own")
 
 
+def test_an_object_is_left_and_named_if_a_foreign_one_would_go_with_it(cluster: Cluster, tmp_path: Path) -> None:
+    # Objects are left behind, so this test uses a kind that the others do not list.
+    cluster.create("v1", "ServiceAccount", {"name": "old"})
+    cluster.create("v1", "ServiceAccount", {"name": "swept", "labels": {"sweep": "yes"}})
+    program = f"""{CLIENTS}import subprocess
+ACCOUNTS = "/api/v1/namespaces/default/serviceaccounts"
+def create_as_stranger(*words):
+    subprocess.run(["kubectl", "--kubeconfig={cluster.home}/kubeconfig", "create", "sa", *words], check=True)
+api("POST", "/api/v1/namespaces", named("shared"))
+create_as_stranger("guest", "--namespace=shared")
+create_as_stranger("new")
+for name in ["old", "new"]:
+    owner = api("POST", ACCOUNTS, named("owns-" + name)).json()["metadata"]
+    reference = dict(apiVersion="v1", kind="ServiceAccount", name=owner["name"], uid=owner["uid"])
+    api("PATCH", ACCOUNTS + "/" + name, dict(metadata=dict(ownerReferences=[reference])))
+api("DELETE", ACCOUNTS + "?labelSelector=sweep")
+api("POST", ACCOUNTS, named("swept"))
+"""
+    flags = replay_of(tmp_path, ("stall", "configmaps/default/a", 1))
+    assert_says(
+        control(tmp_path, *flags, *on(cluster), "--", sys.executable, "-c", program),
+        3,
+        "namespaces//shared (serviceaccounts/shared/guest depends on it)",
+        "serviceaccounts/default/owns-old (serviceaccounts/default/old depends on it)",
+        "serviceaccounts/default/owns-new (serviceaccounts/default/new depends on it)",
+        "not created: serviceaccounts/default/new, serviceaccounts/default/old, serviceaccounts/default/swept\n",
+    )
+    assert cluster.kubectl("get serviceaccounts -o jsonpath={.items[*].metadata.name}") == "new old owns-new owns-old"
+    assert cluster.kubectl("get namespace/shared -o jsonpath={.status.phase}") == "Active"
+
+
 def test_a_program_sees_the_same_faults_through_the_proxy_as_on_mechi(cluster: Cluster, tmp_path: Path) -> None:
     program = f"""{CLIENTS}seen = []
 def send(*request):

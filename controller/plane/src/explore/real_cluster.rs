@@ -8,9 +8,9 @@ use super::pool::Pool;
 use super::replay::report_missed;
 use super::report::evidence;
 use super::run::{Mode, Run, Verdict};
-use super::text::{announce, short_list};
+use super::text::{announce, printable};
 use crate::limits::{REAL_CLEAN_RUNS, REAL_REPLAYS_MAX};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::BoxFuture;
 use mechi_apiserver::body::Body;
 use mechi_apiserver::faults::{Fault, Plan, RealCluster, Transport};
@@ -29,14 +29,24 @@ pub(crate) async fn confirm(pool: &Pool<'_>, kubeconfig: &Path, faults: Vec<Faul
         ask_for_consent(pool, &url).await?;
     }
 
-    let cluster = Arc::new(RealCluster::connect(Connection { client }).await.with_context(|| format!("reach {url}"))?);
+    let connected = tokio::select! {
+        connected = RealCluster::connect(Connection { client }) => connected,
+        () = pool.ended() => bail!("stopped; nothing was written to the cluster"),
+    };
+    let cluster = Arc::new(connected.with_context(|| format!("reach {url}"))?);
     let verdict = compare_runs(pool, &cluster, &url, faults).await;
 
-    let changed = cluster.foreign_changes();
-    if !changed.is_empty() {
-        announce(&format!("the runs have changed objects that they had not created: {}", short_list(&changed)));
-    }
+    announce_objects("the runs have changed objects that they had not created", &cluster.foreign_changes());
+    announce_objects("writes with an unknown outcome may have created or changed", &cluster.uncertain_changes());
     verdict.map(Verdict::exit_code)
+}
+
+/// Names every object, since the user may have to repair each one.
+fn announce_objects(heading: &str, names: &[String]) {
+    if !names.is_empty() {
+        let names: Vec<String> = names.iter().map(|name| printable(name)).collect();
+        announce(&format!("{heading}: {}", names.join(", ")));
+    }
 }
 
 async fn ask_for_consent(pool: &Pool<'_>, url: &str) -> Result<()> {

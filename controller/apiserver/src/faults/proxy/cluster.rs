@@ -4,6 +4,7 @@ use super::inventory::Inventory;
 use crate::call::Call;
 use crate::faults::inject::{Cluster, VERSION};
 use crate::limits::{ANSWER_BYTES_MAX, REQUEST_MAX};
+use anyhow::Context as _;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
 use bytes::Bytes;
@@ -13,7 +14,9 @@ use mechi_model::rules::status::{Result, Status};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::fmt::Display;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+use tokio::sync::RwLock;
 use tokio::time::timeout;
 
 /// The connection to a cluster's API server.
@@ -25,15 +28,24 @@ pub trait Transport: Send + Sync {
 /// A real cluster, and the objects that the runs of a replay have written there.
 pub struct RealCluster {
     transport: Box<dyn Transport>,
-    pub(super) inventory: Inventory,
+    inventory: Mutex<Inventory>,
+    /// Writes in flight share this lock, so the cleanup can wait until they are recorded.
+    pub(super) in_flight: RwLock<()>,
 }
 
 impl RealCluster {
-    /// Checks that the cluster answers, and accepts the user.
+    /// Checks that the cluster answers and accepts the user, and notes which objects exist already.
     pub async fn connect(transport: impl Transport + 'static) -> anyhow::Result<Self> {
-        let cluster = Self { transport: Box::new(transport), inventory: Inventory::default() };
+        let cluster = Self { transport: Box::new(transport), inventory: Mutex::default(), in_flight: RwLock::new(()) };
         cluster.call("GET", "/api/v1/namespaces/default", &Value::Null).await?;
+
+        let census = cluster.census().await.context("list all objects, to protect them from the cleanup")?;
+        cluster.inventory().ownership.preexisting = census.into_iter().map(|object| object.uid).collect();
         Ok(cluster)
+    }
+
+    pub(super) fn inventory(&self) -> MutexGuard<'_, Inventory> {
+        self.inventory.lock().expect("no thread panics while it has the lock")
     }
 
     /// Sends a request, and returns the response's body as a stream.
@@ -99,6 +111,8 @@ impl Cluster for RealCluster {
             "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:annotations": {"f:mechi-conflict": {}}}},
         }));
 
+        // Record it first, since this future is dropped if the client dies.
+        self.inventory().record_change(call, stored);
         let patch = json!({"metadata": {"resourceVersion": version, "managedFields": managers}});
         let patched = self.call_guarded("PATCH", &path_of(call, &call.name), &patch).await?;
         Ok(patched.is_some_and(|patched| patched.text(VERSION) != version))

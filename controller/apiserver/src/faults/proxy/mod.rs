@@ -7,7 +7,10 @@
 //! tokens. It never hands out the cluster's credentials.
 
 mod cluster;
+mod census;
+mod ownership;
 mod inventory;
+mod cleanup;
 mod watch;
 
 pub use cluster::{RealCluster, Transport};
@@ -30,6 +33,7 @@ use cluster::bad_gateway;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use inventory::Attempt;
 use mechi_model::rules::resources::{self, Resource};
 use mechi_model::rules::status::{Result, Status};
 use ring::digest::{SHA256, digest};
@@ -150,7 +154,8 @@ impl Proxy {
         let pending = self.faults.before_write(&*self.cluster, &call, verb, write).await?;
 
         // A task of its own records the write even if the client dies meanwhile.
-        let recording = tokio::spawn(self.cluster.clone().write_and_record(call, pending.stored.clone(), request));
+        let attempt = Attempt::new(call, pending.stored.clone(), write);
+        let recording = tokio::spawn(self.cluster.clone().write_and_record(attempt, request));
         let response = recording.await.map_err(bad_gateway)??;
 
         self.faults.after_write(pending, &cluster::outcome(&response)).await?;
