@@ -231,7 +231,7 @@ impl Queues {
         self.list_debt.lock().charge(bytes, others, Instant::now());
     }
 
-    /// How long the next request must wait for the rate of this identity's lists, if at all.
+    /// How long the rate limit on this identity's lists delays the next request, if at all.
     fn delay(&self, class: Class) -> Option<Duration> {
         if class == Class::List { self.list_debt.lock().delay(Instant::now()) } else { None }
     }
@@ -252,7 +252,8 @@ impl Queues {
         Some(Seats { _of_share: of_share, _of_class: of_class })
     }
 
-    /// Waits for the identity's share, then for the rate of its lists, and then for the seats of the class.
+    /// Waits for seats in the identity's share, then for the rate limit on lists, and then for seats in the class's
+    /// pool.
     async fn wait(&self, class: Class, count: usize) -> Seats<'_> {
         let pool = self.pool(class);
         let count = self.capped_at_share(class, count);

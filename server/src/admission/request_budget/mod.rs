@@ -88,7 +88,8 @@ impl Unfinished {
             return Poll::Ready(Abandoned::Crowded);
         }
 
-        // Only a whole step of progress extends the deadline, so a trickle of bytes cannot keep an input alive.
+        // The deadline is extended only once per `UNFINISHED_STEP_BYTES` received, so a trickle of bytes cannot keep an
+        // input alive.
         if bytes >= wait.bytes_at_last_progress + UNFINISHED_STEP_BYTES {
             wait.bytes_at_last_progress = bytes;
             wait.deadline.as_mut().reset(now + UNFINISHED_TIMEOUT);
@@ -170,8 +171,8 @@ impl Inputs {
     /// Sets the size of an input, and makes room for it. Returns false if the input is evicted now, or has been evicted
     /// earlier.
     ///
-    /// The oldest inputs are evicted if they are slow, or if this input is small. Otherwise this input is evicted.
-    /// Without this rule, if many large requests arrived at once, each would evict another, and none would complete.
+    /// Room is made by evicting the oldest inputs, but only if they are slow or this input is small. Otherwise this
+    /// input is evicted itself. If any input could evict any other, a burst of large requests would never complete.
     fn resize(&mut self, id: u64, bytes: usize, now: Instant, reader: &Waker) -> bool {
         let Some(input) = self.waiting.get_mut(&id) else { return false };
         input.reader.clone_from(reader);

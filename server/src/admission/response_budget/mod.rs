@@ -167,7 +167,7 @@ pub struct Outbox {
 
     /// One lane for each [`Kind`]. Watch events are in none, so an unread watch does not stall its client's reads.
     lanes: [Lane; 3],
-    /// Bounds the pieces of ranges that are sent without room in the budget.
+    /// Bounds the number of unsent pieces, when ranges are sent piecewise because the budget has no room for them.
     pieces: Arc<Semaphore>,
     /// All bytes, including those that are shared with other connections.
     held: AtomicUsize,
@@ -188,7 +188,7 @@ pub struct Outbox {
 /// The lane of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// A response that fits into a stream's first window.
+    /// A response that fits into a stream's initial flow-control window.
     Small,
     /// A larger response, other than a range.
     Large,
@@ -240,7 +240,8 @@ impl Outbox {
         if fits { Some(self.charge_lane(Kind::List, bytes)) } else { None }
     }
 
-    /// Waits until the connection may hold one more piece of a range that is sent without room in the budget.
+    /// Waits until the connection may buffer one more piece of a range. Only ranges that the budget has no room for are
+    /// sent this way.
     pub async fn piece_turn(self: &Arc<Self>) -> PieceTurn {
         let permit = self.pieces.clone().acquire_owned().await.expect("it is never closed");
         PieceTurn { outbox: self.clone(), permit }
@@ -258,7 +259,7 @@ impl Outbox {
         OpenCall(self.clone())
     }
 
-    /// Waits for room, and counts a response of `bytes`.
+    /// Waits until the response's lane has room for `bytes`, and then counts them.
     pub async fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         if let Some(charge) = self.try_charge(bytes) {
             return charge;

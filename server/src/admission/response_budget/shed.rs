@@ -1,4 +1,4 @@
-//! Decides which connections are closed when their responses, sockets or open calls take needed memory.
+//! Decides which connections to close when their responses, sockets or open calls take too much memory.
 
 use super::{Budget, Outbox};
 use crate::config::memory::Usage;
@@ -24,8 +24,8 @@ impl Budget {
     /// Closes connections if that is necessary to free memory. `elapsed` is the time since the last call. Returns
     /// whether to check again soon. A connection is *stalled* if its client has stopped reading.
     ///
-    /// - While the budget is used up, sockets included, it closes the stalled connections that hold the most bytes,
-    ///   until a quarter of the budget would be free.
+    /// - While responses and the sockets' send queues together exceed the budget, it closes the stalled connections
+    ///   that hold the most bytes, until a quarter of the budget would be free.
     /// - While memory is short, it closes all stalled ones, since their open calls take memory outside the budget.
     /// - While memory is critical, a shorter stall is enough, and it also closes the connections with the most open
     ///   calls. Even tiny responses are then charged, so that a client that leaves them unread counts as stalled.
