@@ -4,7 +4,7 @@
 //! again, for example to install a snapshot. So no service keeps the member. Each request looks it up in a
 //! [`CurrentMember`], and is refused with `server stopped` if there is none.
 //!
-//! A start fills the `CurrentMember` step by step, and each step lets more requests be served:
+//! During startup, the `CurrentMember` is filled in step by step, and each step lets more requests be served:
 //!
 //! 1. [`CurrentMember::set_blank`] or [`CurrentMember::set_loaded`]: other starting members can ask whether this member
 //!    has data.
@@ -79,7 +79,7 @@ impl CurrentMember {
     /// Records that the cluster has data, even if this member has none yet.
     ///
     /// This member must then not look like a member of a new cluster. Otherwise a peer that has lost its directory
-    /// would found an empty cluster together with it.
+    /// would bootstrap an empty cluster together with this member.
     pub fn set_cluster_has_data(&self) {
         self.state.write().cluster_has_data = true;
     }
@@ -171,7 +171,7 @@ impl CurrentMember {
         let for_starting = self.clone();
         let for_members = self.clone();
         let for_cluster = self.clone();
-        let for_reached = self.clone();
+        let for_progress = self.clone();
 
         http::Member {
             status: Arc::new(move || for_status.handle().map(|handle| handle.status()).unwrap_or_default()),
@@ -179,7 +179,7 @@ impl CurrentMember {
             is_starting: Arc::new(move || for_starting.is_starting()),
             members: Arc::new(move || for_members.members()),
             cluster: Arc::new(move || for_cluster.cluster_info()),
-            reached: Arc::new(move |member_id| for_reached.progress_of(member_id)),
+            reached: Arc::new(move |member_id| for_progress.progress_of(member_id)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The route of the peer listener at which `mechi join` asks to be added to the cluster.
+//! The HTTP route that `mechi join` calls to add a member to the cluster. The peer listener serves it.
 
 use super::current_member::CurrentMember;
 use crate::admission::request_budget::bodies;

@@ -1,4 +1,4 @@
-//! The route of the peer listener at which a damaged member asks this member for help in repairing its data.
+//! The HTTP route that a damaged member calls to get help in repairing its data. The peer listener serves it.
 
 use super::current_member::CurrentMember;
 use crate::admission::request_budget::bodies;

@@ -26,7 +26,7 @@ use tokio_util::either::Either;
 /// An accepted connection from which nothing has been read yet.
 pub(super) struct Incoming {
     pub(super) socket: Socket,
-    /// The caller's address, if it came over TCP.
+    /// The remote address, if it came over TCP.
     pub(super) address: Option<SocketAddr>,
     pub(super) address_count: AddressCount,
 }
@@ -95,7 +95,8 @@ impl<S: Http2> Dispatcher<S> {
         }
     }
 
-    /// Runs the greeting. Returns `None` if the caller is a machine that asks to join, and has been answered.
+    /// Runs the greeting. If the other end is a machine that asks to join the cluster, this also serves its request,
+    /// and returns `None`.
     ///
     /// Such a machine is not authenticated. It is served within the greeting, so that the bounds on greetings hold for
     /// its whole connection.

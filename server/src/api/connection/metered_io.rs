@@ -25,8 +25,8 @@ pub(super) trait Gauge: Unpin {
     /// The memory of the unfinished input, if there is one.
     fn unfinished_bytes(&self) -> Option<usize>;
 
-    /// Whether no input is under way, and the memory is only a buffer that an earlier input has left. Such a buffer
-    /// counts against the budget, but has no deadline.
+    /// Whether no input is under way. The library may still hold the buffer of an earlier input. Such a buffer counts
+    /// against the budget, but has no deadline.
     fn is_idle(&self) -> bool {
         false
     }

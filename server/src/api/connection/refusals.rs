@@ -11,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-/// The text of rustls for an invalid server name, which the log replaces by [`INVALID_SNI_ADVICE`].
+/// The error message that rustls gives for an invalid server name. The log replaces it with [`INVALID_SNI_ADVICE`].
 const INVALID_SNI: &str = "peer misbehaved: ServerNameMustContainOneHostName";
 const INVALID_SNI_ADVICE: &str =
     "the caller's TLS server name (SNI) is no DNS name; a proxy must send it without the port";

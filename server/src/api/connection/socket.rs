@@ -126,7 +126,7 @@ impl Listener {
         &self.address
     }
 
-    /// Waits for the next connection. Returns it with the caller's address, if it came over TCP.
+    /// Waits for the next connection. Returns it with the remote address, if it came over TCP.
     pub(super) async fn accept(&self) -> io::Result<(Socket, Option<SocketAddr>)> {
         match &self.socket {
             ListeningSocket::Tcp(listener) => {

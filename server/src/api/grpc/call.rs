@@ -124,7 +124,7 @@ impl Call {
         self.run_stream(Kind::ServerStream, check_and_handle).await;
     }
 
-    /// Runs `Maintenance.Snapshot`: like [`Call::server_stream`], but a token that is only for backups suffices.
+    /// Runs `Maintenance.Snapshot`: like [`Call::server_stream`], but it also accepts a backup-only token.
     pub async fn backup<H, F>(self, handler: H)
     where
         H: FnOnce(Arc<Server>, SnapshotRequest) -> F,
@@ -258,8 +258,8 @@ async fn receive<Req: Message + Default + Accesses>(
             let mut identifying = pin!(member.identify(credentials).err_into::<Status>());
             match identifying.as_mut().now_or_never() {
                 Some(identified) => identified?,
-                // The token is unknown, so the member first catches up with the log, which may grant it. A reset or the
-                // deadline must be able to end that wait.
+                // The token is unknown, but an entry that is not applied yet may grant it, so the member waits to catch
+                // up. A reset or the deadline must be able to end that wait.
                 None => Box::pin(responder.wait_for(metadata.deadline, identifying)).await?,
             }
         }

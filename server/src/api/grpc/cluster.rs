@@ -60,7 +60,8 @@ pub async fn member_update(
 ) -> Result<pb::MemberUpdateResponse, Status> {
     let member = &session.server.member;
 
-    // etcd reports an unknown id before invalid URLs. So a request with an unknown id goes on, and apply refuses it.
+    // etcd reports an unknown id before invalid URLs. So the URLs are checked only for a known id. An unknown id is
+    // refused when the entry is applied.
     let is_known = member.members().iter().any(|known| known.id == request.id);
     if is_known && !member.are_peer_urls(&request.peer_ur_ls) {
         return Err(Error::MemberUrlsInvalid.into());

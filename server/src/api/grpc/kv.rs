@@ -30,9 +30,10 @@ pub async fn range(session: Session, request: pb::RangeRequest) -> Result<Prepar
     charged_range(&session, &request, CHUNK_BYTES + SEND_BUFFER_BYTES).await
 }
 
-/// Reads a range, and charges it if the connection has room. A reply without a charge holds no values.
+/// Reads a range, and charges it if the connection has room. If there is no room, the reply leaves the values in the
+/// store, to be read as they are sent.
 ///
-/// `streaming_bytes` is the memory that a list holds if it is read while it is sent.
+/// `streaming_bytes` is the memory to reserve for a list that is streamed from the store.
 async fn charged_range(
     session: &Session,
     request: &pb::RangeRequest,

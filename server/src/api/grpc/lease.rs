@@ -94,7 +94,7 @@ type Received = Result<pb::LeaseKeepAliveRequest, Status>;
 /// One stream of keep-alives.
 ///
 /// Requests that have arrived together form a batch, and are renewed concurrently. A batch is complete before its first
-/// response is sent, so a client that does not read does not tie up capacity in the fair queues.
+/// response is sent, so unread responses never tie up capacity in the fair queues.
 struct KeepAlives {
     session: Session,
     messages: Messages,

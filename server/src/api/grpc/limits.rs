@@ -17,9 +17,9 @@ pub const STREAM_FIRST_CHUNK_KEYS: usize = 10;
 /// Keep-alives of one stream that are handled at once. The stream's further requests are read afterwards.
 pub const KEEP_ALIVES_IN_FLIGHT: usize = 64;
 
-/// Calls of one connection that the server may abandon after it has received only a small part of their request.
-/// Exceeding this number closes the connection, because the HTTP/2 library keeps the memory of streams until their
-/// connection ends.
+/// How many calls the server may abandon on one connection because their request never completed. Only calls that had
+/// sent few bytes count. Exceeding this number closes the connection, because the HTTP/2 library keeps the memory of
+/// streams until their connection ends.
 pub const ABANDONED_CALLS_MAX: usize = 64;
 
 /// Digits of a `grpc-timeout` (gRPC over HTTP/2, "Requests"). A longer one is malformed.

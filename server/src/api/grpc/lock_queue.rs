@@ -83,7 +83,7 @@ async fn enqueue(session: Session, put: pb::PutRequest) -> Result<Enqueued, Stat
     };
     let found = range_of_txn(kv::txn(session.clone(), create_or_read).await?);
 
-    // A key that existed is never withdrawn, because an earlier call may hold the lock with it.
+    // If the key already existed, this call must not withdraw it, because an earlier call may hold the lock with it.
     if let Some(existing) = found.kvs.first() {
         return Ok(Enqueued {
             create_revision: existing.create_revision,
@@ -223,7 +223,7 @@ impl KeyRange {
     }
 }
 
-/// A watch stream that a handler reads itself.
+/// An internal watch stream, whose events go to a handler instead of a client.
 pub(super) struct Changes {
     stream: WatchStream,
 }

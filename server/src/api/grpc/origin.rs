@@ -27,7 +27,8 @@ pub struct Origin {
     /// The connection's share of the budget of unsent responses.
     pub outbox: Arc<Outbox>,
     remote: Remote,
-    /// The credentials of the last call with a token, so that a repeated token is hashed only once.
+    /// The most recent credentials that included a token. They are cached, so that a repeated token is hashed only
+    /// once.
     last_credentials: Mutex<Arc<Credentials>>,
 
     scheduler: Arc<Scheduler>,
@@ -112,7 +113,7 @@ impl Origin {
     }
 }
 
-/// The identity under which a connection's calls without a user wait in the fair queues.
+/// The identity that the fair queues use for a connection's unauthenticated calls.
 fn anonymous_identity(remote: &Remote) -> Identity {
     match (&remote.name, remote.address) {
         (Some(CertifiedName(name)), _) if !name.is_empty() => Identity::Name(name.clone()),

@@ -24,8 +24,8 @@ impl Server {
     /// Checks that the client at `address` may be served, and returns the caller on whose behalf its request runs.
     ///
     /// With [`Options::requires_authentication`], a client on another machine must be authenticated as a user, unless
-    /// its request needs no permission check. That user becomes a [`Caller::Remote`], who has no permission at all if
-    /// authentication is disabled between now and the check of the request.
+    /// its request needs no permission check. Such a user is returned as a [`Caller::Remote`]. If authentication is
+    /// disabled before the request's permissions are checked, a remote caller is denied everything.
     ///
     /// # Errors
     ///

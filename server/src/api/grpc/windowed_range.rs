@@ -84,7 +84,7 @@ struct Sender {
 }
 
 impl Sender {
-    /// The next pieces; the window must be open.
+    /// Returns the next pieces. The client's flow-control window must have room.
     async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
         if self.remaining_bytes == 0 {
             return Ok(None);
@@ -95,24 +95,24 @@ impl Sender {
 
         // A target of 0 reads a single key-value: the one that was sent in part.
         let target = if self.chunk_offset > 0 { 0 } else { window.saturating_sub(self.framing_bytes_max()) };
-        let chunk = self.reader.next(target).await.map_err(|error| self.end(error.into()))?;
-        let chunk = chunk.ok_or_else(|| self.end(Status::bug("a list ended before its length")))?;
+        let chunk = self.reader.next(target).await.map_err(|error| self.fail(error.into()))?;
+        let chunk = chunk.ok_or_else(|| self.fail(Status::bug("a list ended before its length")))?;
 
         let kvs_bytes = chunk.kvs.iter().map(|kv| range_body::framed_len(kv.len()) as u64).sum();
         let Some(remaining_bytes) = self.remaining_bytes.checked_sub(kvs_bytes) else {
-            return Err(self.end(Status::bug("a list went on past its length")));
+            return Err(self.fail(Status::bug("a list went on past its length")));
         };
         let parts = self.frame(chunk.kvs.clone(), kvs_bytes, remaining_bytes == 0)?;
         let unsent = parts.iter().map(Bytes::len).sum::<usize>() - self.chunk_offset;
 
         let pieces = if unsent <= window {
-            vec![turn.attach(copy(&parts, self.chunk_offset, unsent))]
+            vec![turn.attach(copy_range(&parts, self.chunk_offset, unsent))]
         } else if let Some(charge) = self.outbox.try_charge_list(unsent) {
-            charge.attach(copy(&parts, self.chunk_offset, unsent)).collect()
+            charge.attach(copy_range(&parts, self.chunk_offset, unsent)).collect()
         } else {
             // Neither the window nor the budget has room, so only one slice is sent, and the chunk is read again later.
             assert_eq!(chunk.kvs.len(), 1, "a chunk of several key-values fits its target");
-            let slice = copy(&parts, self.chunk_offset, window);
+            let slice = copy_range(&parts, self.chunk_offset, window);
             self.chunk_offset += window;
             self.reader.put_back(chunk);
             return Ok(Some(vec![turn.attach(slice)]));
@@ -143,8 +143,9 @@ impl Sender {
         Ok([vec![head], range_body::pieces(kvs), vec![tail]].concat())
     }
 
-    /// Ends the call with `status`. Within a message, only a reset tells the client that the rest will not come.
-    fn end(&self, status: Status) -> End {
+    /// Chooses how to end the call after the error `status`. Within a message, only a reset tells the client that the
+    /// rest will not come.
+    fn fail(&self, status: Status) -> End {
         let is_head_sent = matches!(&self.framing, Framing::OneMessage { head } if head.is_empty());
         let is_within_message = is_head_sent || self.chunk_offset > 0;
         if is_within_message { End::Reset(status.to_string()) } else { End::Status(status) }
@@ -153,7 +154,7 @@ impl Sender {
 
 /// Copies `bytes` bytes, starting at `offset`, from the concatenation of `parts`. Slicing instead of copying would keep
 /// the whole value in memory.
-fn copy(parts: &[Bytes], mut offset: usize, bytes: usize) -> Bytes {
+fn copy_range(parts: &[Bytes], mut offset: usize, bytes: usize) -> Bytes {
     let mut copied = Vec::with_capacity(bytes);
     for part in parts {
         let skipped = offset.min(part.len());

@@ -1,4 +1,4 @@
-//! Divides the process's file descriptors, so that clients cannot use up the descriptors that the member itself needs.
+//! Shares out the process's file descriptors, so that clients cannot use up those that the member itself needs.
 //!
 //! A reserve is withheld from clients. Peer and metrics connections each get a part of it, and the rest is left for the
 //! member's files and outgoing connections.

@@ -81,7 +81,7 @@ struct Rewriter {
     /// The encoded fields that every request keeps.
     block: Vec<u8>,
 
-    /// The encoded fields that only a request for the routes keeps. They are not checked yet.
+    /// The remaining fields, encoded. They are kept only if the request is not a gRPC call. They are not checked yet.
     others: Vec<u8>,
     others_bytes_max: usize,
     has_too_many_others: bool,
@@ -158,7 +158,7 @@ impl Rewriter {
         Ok(())
     }
 
-    /// Sets a field aside, in case the request is for the routes.
+    /// Sets a field aside, in case the request turns out not to be a gRPC call.
     fn add_other(&mut self, name: &[u8], value: &[u8]) {
         if self.others.len() + name.len() + value.len() > self.others_bytes_max {
             self.has_too_many_others = true;

@@ -77,7 +77,7 @@ struct Server<I, S> {
     open: S,
 
     muting_waker: Arc<MutingWaker>,
-    /// `muting_waker` in the form in which `h2` gets it.
+    /// `muting_waker` as a `Waker`, to pass to `h2`.
     h2_waker: Waker,
     /// Whether the last poll only yielded to the runtime, without doing any work.
     has_yielded: bool,
@@ -189,7 +189,7 @@ where
 
     /// Passes a new stream to the handler. Returns whether that has added a job.
     fn start_call(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) -> bool {
-        // A call that its client has reset already starts no handler (CVE-2023-44487, "rapid reset").
+        // Start no handler if the client has already reset the call (CVE-2023-44487, "rapid reset").
         let is_reset = respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready();
         if is_reset {
             self.rapid_resets += 1;

@@ -29,7 +29,7 @@ use std::time::Instant;
 /// The response side of one call. Dropping it without a response resets the stream.
 pub struct Responder {
     respond: SendResponse<Bytes>,
-    /// The call in the metrics; `None` if its path names no method.
+    /// Records the call in the metrics; `None` if the call's path names no method.
     counted: Option<Counted>,
     _open_call: Option<OpenCall>,
 }
@@ -171,7 +171,8 @@ impl Responder {
 
     /// Sends one message, which includes its gRPC prefix, and the trailers of success.
     ///
-    /// The HTTP/2 library holds the message, and with it the `charge`, until the client's window takes it.
+    /// The HTTP/2 library holds the message, and with it the `charge`, until the client's flow-control window lets the
+    /// message be sent.
     pub fn send_message(mut self, message: Bytes, charge: Charge) {
         if let Some(counted) = &self.counted {
             counted.sent(message.len() - PREFIX_BYTES);

@@ -238,7 +238,8 @@ impl Gate {
         Ok(frame)
     }
 
-    /// Gives a complete message the charge that its first frame has obtained, or else charges it now.
+    /// Pairs a complete message with the charge that was reserved at its first frame. If none was, charges the message
+    /// now.
     fn attach_charge(&self, message: Bytes) -> Received {
         let obtained = self.unary_charge.lock().take();
         let charge = obtained.unwrap_or_else(|| self.outbox.charge_admitted(message.len(), 0));
@@ -267,8 +268,8 @@ async fn translate_request(request_type: MessageDescriptor, text: Bytes) -> Resu
 
 /// Translates a message with `convert`.
 ///
-/// A large message takes long, and many times its size in memory. So it is translated on a blocking thread, and only
-/// [`GATEWAY_TRANSLATIONS_MAX`] of those run at once.
+/// Translating a large message is slow, and needs many times the message's size in memory. So that work runs on a
+/// blocking thread, and only [`GATEWAY_TRANSLATIONS_MAX`] of those run at once.
 async fn translate<T: Send + 'static>(
     convert: fn(MessageDescriptor, Bytes) -> Result<T, Status>,
     message_type: MessageDescriptor,

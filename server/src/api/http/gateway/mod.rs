@@ -100,8 +100,8 @@ async fn serve(
 
 /// Adjusts the description of the HTTP client for the in-memory connection to the gRPC service.
 fn remote_for_grpc(mut remote: Remote) -> Remote {
-    // As in etcd, the gateway ignores a certificate without a common name. The gRPC service would treat it as a user
-    // who has no permissions.
+    // As in etcd, the gateway ignores a certificate without a common name. The gRPC service would treat the empty name
+    // as a user who has no permissions.
     if remote.name.as_ref().is_some_and(|name| name.0.is_empty()) {
         remote.name = None;
     }

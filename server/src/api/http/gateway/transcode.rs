@@ -102,7 +102,7 @@ impl Transcoder {
             return Ok(false);
         }
 
-        // The elements of a list that have arrived are translated together.
+        // If the field is a list, translate all the elements that have arrived in one go.
         let run_bytes = field.run_bytes(arrived);
         object.bytes_left -= run_bytes;
         let whole = json::from_protobuf(object.kind.clone(), self.input.split_to(run_bytes).freeze())?;
