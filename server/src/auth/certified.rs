@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
-/// The common name of a client's verified certificate; each request of such a connection has it in its extensions.
+/// The common name of a client's verified certificate. It is added to the extensions of each request on that client's
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertifiedName(pub Arc<str>);

@@ -1,7 +1,7 @@
 //! Authentication: which user a call comes from. What that user may do is decided in `mechi_core::auth`.
 //!
-//! A call proves its user by a token or, without one, by its connection's certificate. A member accepts one of two
-//! kinds of token:
+//! The user is identified by the call's token or, if there is none, by the connection's certificate. A member accepts
+//! one of two kinds of token:
 //! - A *simple* token is `<random letters>.<index>`. The raft entry at that index grants the token, and contains the
 //!   hash of the letters. A member that does not know a token can therefore tell from the index whether it has yet to
 //!   apply the grant.
@@ -20,7 +20,7 @@ use crate::auth::certified::CertifiedName;
 use crate::config::AuthToken;
 use crate::limits::TOKEN_BYTES_MAX;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use jwt::{Jwt, Proof};
+use jwt::{Jwt, VerifiedToken};
 use mechi_core::auth::Caller;
 use mechi_core::outcome::Error;
 use passwords::Passwords;
@@ -36,7 +36,7 @@ const AUTHORIZATION: HeaderName = HeaderName::from_static("authorization");
 /// A header that identifies calls from the JSON gateway.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
-/// Letters of a simple token's random part.
+/// The number of letters in a simple token's random part.
 const TOKEN_LETTERS: usize = 16;
 
 /// How long a signed token is remembered at most; then it is verified again.
@@ -195,9 +195,9 @@ impl Authenticator {
             return Some(caller);
         }
 
-        let Proof { user, revision, rest } = jwt.verify(token, SystemTime::now())?;
+        let VerifiedToken { user, revision, valid_for } = jwt.verify(token, SystemTime::now())?;
         let name: Arc<str> = user.into();
-        let remembered_for = rest.unwrap_or(REVERIFY_INTERVAL).min(REVERIFY_INTERVAL);
+        let remembered_for = valid_for.unwrap_or(REVERIFY_INTERVAL).min(REVERIFY_INTERVAL);
         self.tokens.remember(token_hash, name.clone(), revision, remembered_for);
         Some(Caller::User { name, revision })
     }

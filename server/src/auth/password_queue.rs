@@ -1,7 +1,7 @@
 //! The order in which clients get the threads that hash and check passwords.
 //!
 //! A client that logs in has no user yet, so the fair queues cannot tell it from other clients. Instead it passes five
-//! *gates*, which are semaphores. In order, it shares them with:
+//! *gates*, which are semaphores. Each gate is shared by one group of requests. In order, the groups are:
 //!
 //! 1. the requests of the same connection;
 //! 2. the requests from the same machine with the same password;

@@ -1,10 +1,10 @@
 //! The tokens that this member knows, by their hashes.
 //!
-//! A simple token is granted through the log, so every member learns it. It expires on each member by itself, once it
-//! has not been used there for its TTL. A signed token needs no table, but is remembered here so that its signature is
-//! not verified for each call.
+//! A simple token is granted through the log, so every member learns it. Each member expires it independently, once it
+//! has gone unused on that member for its TTL. A signed token needs no table, but is remembered here so that its
+//! signature is not verified for each call.
 //!
-//! Every call looks up its token, so a lookup takes only the read lock, and extends a token through an atomic.
+//! Every call looks up its token, so a lookup takes only the read lock, and updates the token's expiry time atomically.
 
 use crate::limits::TOKENS_MAX;
 use mechi_core::auth::{Caller, TokenEvent};
@@ -70,7 +70,7 @@ impl Tokens {
         self.insert(hash, user, Some(revision), lifetime);
     }
 
-    /// Updates the table with the tokens that applied raft entries have granted or voided.
+    /// Adds and removes tokens, according to the `events` of applied raft entries.
     pub fn apply(&self, events: &[TokenEvent]) {
         for event in events {
             match event {

@@ -18,13 +18,13 @@ pub struct Jwt {
 
 /// What a valid token proves.
 #[derive(Debug, PartialEq)]
-pub struct Proof {
+pub struct VerifiedToken {
     /// The user.
     pub user: String,
     /// The auth revision at which the user logged in.
     pub revision: u64,
     /// How much longer the token is valid; `None` if it never expires.
-    pub rest: Option<Duration>,
+    pub valid_for: Option<Duration>,
 }
 
 /// The claims that etcd writes and reads. etcd reads their numbers as floats.
@@ -60,7 +60,7 @@ impl Jwt {
     }
 
     /// Verifies a token; `None` if it is invalid or has expired.
-    pub fn verify(&self, token: &str, now: SystemTime) -> Option<Proof> {
+    pub fn verify(&self, token: &str, now: SystemTime) -> Option<VerifiedToken> {
         let payload = self.keys.verify(token)?;
         let Claims { username, revision, exp, nbf } = serde_json::from_slice(&payload).ok()?;
 
@@ -71,8 +71,8 @@ impl Jwt {
             return None;
         }
 
-        let rest = exp.map(|end| Duration::try_from_secs_f64(end - now).unwrap_or(Duration::MAX));
-        Some(Proof { user: username, revision: revision as u64, rest })
+        let valid_for = exp.map(|end| Duration::try_from_secs_f64(end - now).unwrap_or(Duration::MAX));
+        Some(VerifiedToken { user: username, revision: revision as u64, valid_for })
     }
 }
 

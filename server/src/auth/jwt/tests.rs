@@ -47,7 +47,7 @@ fn a_signed_token_proves_its_user_until_it_expires() {
     for (method, private, public) in methods {
         let signer = load(method, Some(private), public).unwrap();
         let token = signer.sign("ann", 7, at(1000)).unwrap();
-        let wanted = Proof { user: "ann".into(), revision: 7, rest: Some(Duration::from_secs(299)) };
+        let wanted = VerifiedToken { user: "ann".into(), revision: 7, valid_for: Some(Duration::from_secs(299)) };
         assert_eq!(signer.verify(&token, at(1001)), Some(wanted), "{method}");
         assert_eq!(signer.verify(&token, at(1300)), None, "{method}: it has expired");
         if public.is_some() {
