@@ -43,8 +43,8 @@ pub struct Backup {
     pub flaw: Option<String>,
     /// Whether the states from `start` to `end` can be restored, as far as is known. A flaw may lie after them.
     pub is_restorable: bool,
-    /// The names of the backups that this backup's writer found to belong to a different history. The list contains
-    /// this backup's own name if two copies of the cluster have written to it.
+    /// The names of the backups whose history has diverged from this one's, as detected by this backup's writer. The
+    /// list contains this backup's own name if two copies of the cluster have written to it.
     pub forks: Vec<String>,
     /// Bytes of the full copy.
     pub full_bytes: u64,
@@ -55,7 +55,7 @@ pub struct Backup {
     pub(super) is_marked: bool,
     /// The objects that are marked as damaged, or as written by another copy of the cluster.
     pub(super) bad_objects: BTreeSet<Object>,
-    /// The marks of proofs.
+    /// The `proven-` marks.
     pub(super) proofs: Vec<Object>,
 
     /// The full copy: the chunks, and then the manifest.
@@ -75,7 +75,7 @@ pub(super) struct Listed {
     pub(super) bytes: u64,
 }
 
-/// The context of a [`Damage`] that names the damaged object, so that a leader can mark it.
+/// Error context for a [`Damage`]. It names the damaged object, so that a leader can mark it.
 #[derive(Debug, thiserror::Error)]
 #[error("backup {} is damaged", base_name(.folder))]
 pub(super) struct DamageLocation {
@@ -169,7 +169,7 @@ impl Backup {
         Ok(backup)
     }
 
-    /// Computes a backup from the names in its folder. Foreign names are ignored.
+    /// Computes a backup from the names in its folder. Names that Mechi does not create are ignored.
     pub(super) fn from_names(folder: &str, names: &[ObjectInfo]) -> Self {
         let mut backup = Self { folder: folder.to_owned(), ..Self::default() };
 
@@ -254,9 +254,9 @@ impl Backup {
 
         candidates.sort_by_key(|listed| listed.object.indexes().start);
         let mut remaining = candidates.as_slice();
-        // `reached` differs from `self.end` only in its time: it has the time of the last chained object, while the
-        // time of `self.end` never decreases. An idle cluster's objects advance only the time, so a comparison with
-        // `self.end` would reject them after a clock that ran ahead was corrected.
+        // `reached` is the point of the last chained object. `self.end` is the same, except that its time never
+        // decreases. Candidates must be compared with `reached`: an idle cluster's objects advance only the time, so
+        // after a clock is set back they would all look older than `self.end`.
         let mut reached = start;
 
         loop {
@@ -294,7 +294,7 @@ impl Backup {
 
     fn flaw_of_full_copy(&self) -> Option<Flaw> {
         if self.start.is_none() {
-            // A mark of a proof shows that the manifest once existed. Without such a mark, the backup is merely
+            // A `proven-` mark shows that the manifest once existed. Without such a mark, the backup is merely
             // unfinished.
             return self.proven.map(|_| Flaw::ManifestMissing);
         }
@@ -365,7 +365,7 @@ impl Backup {
         self.needed().any(|listed| listed.object == object)
     }
 
-    /// The states in the names of its objects.
+    /// The cluster states that are recorded in the names of its objects.
     pub(super) fn points(&self) -> impl Iterator<Item = Point> {
         self.needed().chain(&self.redundant).filter_map(|listed| listed.object.point()).chain([self.newest])
     }
@@ -423,12 +423,12 @@ impl Backup {
         }
     }
 
-    /// Removes a backup, and leaves foreign objects in its folder.
+    /// Removes a backup, but keeps any objects in its folder that Mechi did not write.
     pub(super) fn remove(target: &Target, folder: &str) -> Result<()> {
         let mut own_objects = target.list(folder)?.objects;
         own_objects.retain(|info| is_own_name(&info.name));
 
-        // Remove the marks of proofs first, then the manifest, then the rest (the empty prefix). An interruption then
+        // Remove the `proven-` marks first, then the manifest, then the rest (the empty prefix). An interruption then
         // leaves a backup that looks whole or unfinished, but never damaged.
         for prefix in ["proven-", "full-", ""] {
             let doomed = own_objects.extract_if(.., |info| info.name.starts_with(prefix));

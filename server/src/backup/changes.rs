@@ -1,4 +1,5 @@
-//! Encodes the objects of changes, in which a backup stores committed raft entries (docs/reference/formats.md).
+//! Encodes *objects of changes*: the backup objects that each hold a range of committed raft entries
+//! (docs/reference/formats.md).
 //!
 //! Each entry is its term, its kind, the length of its data, and the data. The indexes are in the object's name.
 

@@ -20,8 +20,8 @@ use mechi_core::types::entry::Entry;
 /// The progress of combining in one backup.
 #[derive(Default)]
 pub(super) struct Combiner {
-    /// The first entry whose object may still be combined with others.
-    first_growable: Index,
+    /// Objects that end before this raft index are final. Later ones may still be combined.
+    first_combinable: Index,
     /// The number of replaced objects that the target has refused to remove.
     unremoved_count: usize,
 }
@@ -41,7 +41,7 @@ struct Draft {
 }
 
 impl Draft {
-    /// Appends an object, without the entries in which it overlaps the previous one.
+    /// Appends an object's entries, skipping those that the previous object already contained.
     fn append(&mut self, object: Object, entries: &[Entry]) {
         let next_index = self.parts.last().map_or(0, |last| last.indexes().end);
         let overlap = entries.partition_point(|entry| entry.index < next_index);
@@ -55,24 +55,24 @@ impl Combiner {
     /// Combines the small objects of `backup`, which must just have been proven, once enough of them have accumulated.
     /// Returns the number of bytes written.
     pub(super) fn run(&mut self, target: &Target, backup: &Backup, after_read: AfterRead<'_>) -> Result<u64> {
-        let is_growable = |listed: &Listed| {
+        let is_combinable = |listed: &Listed| {
             let indexes = listed.object.indexes();
-            !indexes.is_empty() && indexes.end > self.first_growable
+            !indexes.is_empty() && indexes.end > self.first_combinable
         };
-        let growable: Vec<_> = backup.changes.iter().copied().filter(is_growable).collect();
+        let combinable: Vec<_> = backup.changes.iter().copied().filter(is_combinable).collect();
 
         // On a target that forbids removals, the threshold doubles with each pass, so that passes become rare.
-        if growable.len() + backup.redundant.len() < UNCOMBINED_OBJECTS_MAX + 2 * self.unremoved_count {
+        if combinable.len() + backup.redundant.len() < UNCOMBINED_OBJECTS_MAX + 2 * self.unremoved_count {
             return Ok(0);
         }
 
         let mut pass =
             Pass { replaced: backup.redundant.iter().map(|listed| listed.object).collect(), written_bytes: 0 };
         let is_small = |listed: &Listed| listed.bytes <= SMALL_OBJECT_BYTES_MAX;
-        for run in growable.chunk_by(|one, next| is_small(one) && is_small(next)) {
+        for run in combinable.chunk_by(|one, next| is_small(one) && is_small(next)) {
             match run {
-                [single] if is_small(single) => self.first_growable = single.object.indexes().start,
-                [single] => self.first_growable = single.object.indexes().end,
+                [single] if is_small(single) => self.first_combinable = single.object.indexes().start,
+                [single] => self.first_combinable = single.object.indexes().end,
                 _ => self.combine(target, backup, run, after_read, &mut pass)?,
             }
         }
@@ -85,7 +85,7 @@ impl Combiner {
         Ok(pass.written_bytes)
     }
 
-    /// Writes the entries of consecutive small objects as the fewest objects of the usual size.
+    /// Rewrites a run of consecutive small objects as a few objects of about [`CHANGES_BYTES_MAX`] each.
     fn combine(
         &mut self,
         target: &Target,
@@ -113,7 +113,7 @@ impl Combiner {
                 pass.written_bytes += write_verified(target, &combined.path(&backup.folder), &content)?;
                 pass.replaced.extend(parts);
             }
-            self.first_growable = if is_full { object.indexes().end } else { first };
+            self.first_combinable = if is_full { object.indexes().end } else { first };
         }
         Ok(())
     }

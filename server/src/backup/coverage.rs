@@ -47,7 +47,8 @@ pub fn newest(backups: &[Backup]) -> Option<&Backup> {
     complete.max_by_key(|backup| (backup.newest.index, backup.flaw.is_none(), !backup.is_marked))
 }
 
-/// The gaps between the oldest and the newest state in the names of the backups' objects.
+/// Finds the ranges of revisions that no backup can restore, between the oldest and the newest state that the backups
+/// mention.
 pub fn gaps(backups: &[Backup]) -> Vec<Gap> {
     let Some(oldest) = backups.iter().filter_map(|backup| backup.start.or(backup.proven)).min() else {
         return Vec::new();
@@ -78,9 +79,9 @@ pub fn gaps(backups: &[Backup]) -> Vec<Gap> {
     gaps
 }
 
-/// The names of the backups that are known to be of different histories.
+/// The names of the backups that are known to have diverging histories.
 ///
-/// The mark of a fork no longer counts once the backup that it names is gone.
+/// A fork is ignored once the other backup in it has been removed.
 pub fn forked(backups: &[Backup]) -> BTreeSet<&str> {
     let mut names = BTreeSet::new();
     for backup in backups {

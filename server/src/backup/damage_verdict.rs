@@ -1,9 +1,9 @@
 //! Decides when a leader marks a backup as damaged, and when it removes such marks again.
 //!
-//! A mark is an empty object in the backup's folder. It raises alerts, and prevents the backup from replacing older
-//! ones. A target may return wrong responses for a while, so a single observation is only a suspicion: the leader marks
-//! damage only if it sees it again at least one round of proofs later. It removes the marks if the backup later passes
-//! a complete proof.
+//! A mark is an empty object in the backup's folder. It raises alerts, and makes retention keep the older backups. A
+//! target may return wrong responses for a while, so a single observation is only a suspicion: the leader marks damage
+//! only if it sees it again at least one round of proofs later. It removes the marks if the backup later passes a
+//! complete proof.
 
 use super::chain::{Backup, DamageLocation};
 use super::layout::Object;
@@ -15,7 +15,7 @@ use anyhow::Result;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Damage that was seen once.
+/// Damage that has been observed, but not yet confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Suspect {
     /// An object, in the backup with this folder.
@@ -24,7 +24,7 @@ enum Suspect {
     Flaw(String),
 }
 
-/// The damage that a leader has seen once.
+/// All unconfirmed damage, with the time at which the leader first saw it.
 #[derive(Default)]
 pub(super) struct Suspicions {
     first_seen: BTreeMap<Suspect, Instant>,
@@ -83,7 +83,7 @@ pub(super) struct Retrials {
     attempts: BTreeMap<String, u32>,
 }
 
-/// A marked backup whose marked objects can be read now.
+/// A backup that is marked as damaged, but deserves another proof because the affected objects are readable again.
 pub(super) struct Retrial {
     /// The backup as it is listed.
     pub(super) marked: Backup,

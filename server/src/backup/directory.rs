@@ -161,13 +161,14 @@ pub(super) fn check_room(folder: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// The highest folder above a canonical path that is on the same device.
+/// Returns the topmost ancestor of `path` that is on the same device. `path` must be canonical.
 fn mount_point(path: &Path) -> &Path {
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     path.ancestors().take_while(|ancestor| device(ancestor) == device(path)).last().unwrap_or(path)
 }
 
-/// Reads the mount point on which `root` was; `None` if the note is missing, or is about another directory.
+/// Reads the mount point that `note` has recorded for `root`; `None` if the note is missing, or is about another
+/// directory.
 fn read_mount_note(note: &Path, root: &Path) -> Result<Option<PathBuf>> {
     let content = none_if_missing(fs::read(note)).with_context(|| format!("read {}", note.display()))?;
     let content = content.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The names of folders and objects on a target. A listing reads only these, so it needs no key.
+//! The names of folders and objects on a target. A listing reads only these, so it needs no encryption key.
 //!
 //! A target has a folder for each cluster, and that has a folder for each backup:
 //!
@@ -26,10 +26,10 @@ use std::ops::Range;
 /// Takes the place of the key id in the name of a cluster's folder if the backups are not encrypted.
 const PLAIN: &str = "plain";
 
-/// Begins the mark of a damaged object. The name of that object follows.
+/// The prefix of the mark for a damaged object. The name of that object follows.
 pub(super) const BAD_PREFIX: &str = "bad-";
 
-/// Begins the mark of a fork. The name of the backup with the other history follows.
+/// The prefix of the mark for a fork. The name of the backup with the other history follows.
 pub(super) const FORK_PREFIX: &str = "fork-";
 
 /// The folder of a cluster.
@@ -71,15 +71,15 @@ impl Cluster {
         Ok(names.iter().map(|name| format!("{self}/{name}")).collect())
     }
 
-    /// Whether `other` is the same cluster, with whatever key.
+    /// Whether `other` is the same cluster, regardless of the encryption key.
     pub fn is_same(&self, other: &Self) -> bool {
         (self.id, self.founding) == (other.id, other.founding)
     }
 
     /// Names the folder of a new backup.
     ///
-    /// Its number sorts it after all others, whatever the clocks say. The member's id keeps two leaders from choosing
-    /// the same name.
+    /// The name begins with a sequence number, so it sorts after all others, whatever the clocks say. The member's id
+    /// keeps two leaders from choosing the same name.
     pub(super) fn next_folder(&self, target: &Target, member: u64) -> Result<String> {
         let folders = self.folders(target)?;
         let last_number = folders.last().and_then(|folder| backup_number(base_name(folder))).unwrap_or(0);
@@ -116,7 +116,8 @@ pub(super) fn fork_mark(other_name: &str) -> String {
     format!("{FORK_PREFIX}{other_name}")
 }
 
-/// Whether Mechi gives this name to an object of a backup, or to the file of a write that was interrupted.
+/// Whether Mechi could have created this name, either for a backup object or for the temporary file of an interrupted
+/// write.
 pub(super) fn is_own_name(name: &str) -> bool {
     // A write to a directory goes to NAME.TIME.part first.
     let name = match name.strip_suffix(".part").and_then(|rest| rest.rsplit_once('.')) {

@@ -13,19 +13,19 @@ pub(super) const TAP_SLACK_BYTES_MAX: u64 = 16 << 20;
 /// The size of the spool, as a multiple of the tap's size. Once the spool is full, the tap overflows.
 pub(super) const SPOOL_TAPS_MAX: u64 = 8;
 
-/// Bytes at which the spool begins its next file, so that it frees the disk as the target catches up.
+/// The size at which the spool starts a new file, so that disk space can be freed as the target catches up.
 pub(super) const SPOOL_FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// How many entries a reader copies from the tap before it releases the lock, which apply also needs.
 pub(super) const TAP_SLICE_ENTRIES_MAX: usize = 128;
 
-/// Bytes of entries at which an object of changes ends; the rest goes into the next one.
+/// The size at which an object of raft entries is full. Further entries go into the next object.
 pub(super) const CHANGES_BYTES_MAX: usize = 4 << 20;
 
 /// Bytes of an object, packed or unpacked; a larger one counts as damaged. The largest is a manifest.
 pub(super) const OBJECT_BYTES_MAX: usize = mechi_core::limits::STATE_BYTES_MAX + (64 << 20);
 
-/// How much a reader fetches before it needs it. The object that crosses a bound is still fetched.
+/// How far a reader may prefetch. The object that crosses a bound is still fetched.
 #[derive(Clone, Copy)]
 pub(super) struct ReadAhead {
     pub(super) objects: usize,
@@ -44,8 +44,8 @@ pub(super) const UNCOMBINED_OBJECTS_MAX: usize = 200;
 /// The largest stored size at which an object is combined with others.
 pub(super) const SMALL_OBJECT_BYTES_MAX: u64 = 256 << 10;
 
-/// How many of an older backup's last redundant objects the leader checks for entries of a different history. A restore
-/// checks all of them.
+/// How many redundant (overlapping) objects the leader compares when it checks an older backup for a fork. It takes the
+/// newest ones. A restore checks all of them.
 pub(super) const COMPARED_OBJECTS_MAX: usize = 8;
 
 /// Names in one folder of a target; the listing of a larger folder fails.
@@ -71,13 +71,13 @@ pub(super) const DISK_RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Bytes of changes that a replay keeps in memory; more go to its scratch files.
 pub(super) const REPLAY_VALUES_BYTES_MAX: u64 = 32 << 20;
 
-/// Bytes of an error response of S3 that are read.
+/// The maximum size of an S3 error response.
 pub(super) const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// How many characters of an S3 error message are shown.
 pub(super) const ERROR_CHARACTERS_MAX: usize = 600;
 
-/// Idle connections to S3; the oldest is closed.
+/// The maximum number of idle connections to S3. Beyond it, the oldest is closed.
 pub(super) const IDLE_CONNECTIONS_MAX: usize = READ_AHEAD_COMMAND_MAX.objects;
 
 /// Removals that are sent to S3 at once; further ones wait.
@@ -114,7 +114,8 @@ pub(super) const STOP_MAX: Duration = Duration::from_secs(2);
 /// Milliseconds by which the clocks of members may differ before a restore asks which backup is the newest.
 pub(super) const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 
-/// Time between two proofs, and between two objects of an idle cluster, however long `--backup-interval` is.
+/// The longest time between two proofs, however long `--backup-interval` is. An idle cluster also writes an object at
+/// least this often.
 pub(super) const ROUND_MAX: Duration = Duration::from_secs(600);
 
 /// How many unconfirmed observations of damage a leader remembers. A further one displaces one of them.
@@ -123,11 +124,11 @@ pub(super) const SUSPECTS_MAX: usize = 64;
 /// How many times in one term a leader retries the proof of a backup that is marked as damaged.
 pub(super) const PROOF_RETRIES_MAX: u32 = 3;
 
-/// How many unusually long intervals between backups retention attributes to wrong clocks. It counts further ones as
-/// downtime.
+/// When retention finds unusually long intervals between backups, it blames up to this many on wrong clocks, and the
+/// rest on downtime.
 pub(super) const CLOCK_JUMPS_MAX: usize = 3;
 
-/// Milliseconds by which a request may be dated before an earlier one; beyond that, their times contradict each other.
+/// How far the timestamps of requests may go backwards in the log before they count as contradictory.
 pub(super) const REQUEST_DISORDER_MS_MAX: i64 = 1_000;
 
 /// The tolerance for the time in an object's name, which may be earlier than the times of the object's entries.

@@ -96,8 +96,8 @@ impl Survey {
         self.get(folder).is_some_and(Backup::has_two_writers)
     }
 
-    /// Marks as forked each backup with a state that contradicts `tap`, this member's recently applied entries. Returns
-    /// the names of the newly marked backups.
+    /// Compares the backups with `tap`, this member's recently applied entries, and marks those that have diverged.
+    /// Returns the names of the newly marked backups.
     ///
     /// The mark of such a fork goes into `current`, the folder that this leader writes to. But if this leader has also
     /// written to the forked backup, that one has two writers, and gets the mark itself.

@@ -117,14 +117,15 @@ impl Setup {
         Ok(Some(Arc::new(Self { config: backups, memory_limit: config.memory_limit, target })))
     }
 
-    /// Makes the tap of a member that has recovered `state`, with the entries that it has kept in memory.
+    /// Makes the tap after recovery. `state` is the recovered state, and `kept` are the log entries that are still in
+    /// memory.
     pub fn tap(&self, state: &State, kept: &[Entry]) -> Arc<Tap> {
         let bytes_max = (self.memory_limit / TAP_MEMORY_DIVISOR).min(TAP_BYTES_MAX);
         Arc::new(Tap::new(bytes_max, state, kept))
     }
 }
 
-/// The parts of a member that the backup threads use.
+/// The member's components that the backup threads need.
 pub struct Source {
     /// The settings.
     pub setup: Arc<Setup>,
@@ -228,7 +229,7 @@ impl Shared {
         !*is_stopping
     }
 
-    /// The time between two proofs, and between two objects of an idle cluster.
+    /// The time between two proofs. An idle cluster also writes one empty object in each such round.
     fn round_duration(&self) -> Duration {
         (self.source.setup.config.interval * ROUND_INTERVALS).min(ROUND_MAX)
     }
@@ -245,7 +246,7 @@ impl Shared {
     }
 }
 
-/// An object seems to be missing, or not to be what was written.
+/// An object appears to be missing or corrupt.
 ///
 /// Only this error is evidence that a backup is damaged. Any other error means that the target or this member has
 /// failed.

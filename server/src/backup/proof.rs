@@ -86,7 +86,7 @@ impl Proof {
         let folder = &backup.folder;
         ensure!(backup.end.index >= self.point.index, Damage(format!("objects of backup {folder} were removed")));
 
-        // Objects that have left the chain are forgotten.
+        // Forget the objects that a restore no longer reads, such as those that were combined.
         let (known, new): (Vec<Listed>, Vec<Listed>) =
             backup.changes.iter().partition(|listed| self.checked.contains(listed));
         self.checked = backup.full.iter().copied().chain(known).collect();
@@ -177,7 +177,7 @@ fn decode_manifest(content: &[u8], path: &str, point: Point, chunk_count: u64) -
 /// Checks that the backup contains only one history at the point where a replay has stopped. Fails if an overlapping
 /// object has a different version of either of the last two `entries`.
 ///
-/// The digest in that object's name would show this too, but the replay stops before it gets there.
+/// The digest in that object's name would show this too, but the replay stops before it reaches that object's end.
 fn check_no_other_history(target: &Target, backup: &Backup, entries: &[Entry]) -> Result<()> {
     let last_two = &entries[entries.len().saturating_sub(2)..];
     let overlaps = |listed: &Listed| last_two.iter().any(|entry| listed.object.indexes().contains(&entry.index));

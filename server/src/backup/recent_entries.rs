@@ -5,8 +5,8 @@
 //! that an open backup still needs and that exist only in the ring. When the backlog fills half of the ring, a thread
 //! copies it to the *spool*, a queue on disk.
 //!
-//! Followers keep a tap too, so that a new leader can continue its predecessor's backup. The ring also has the digest
-//! after each entry, by which a leader tells whether a backup is of its own history.
+//! Followers keep a tap too, so that a new leader can continue its predecessor's backup. The ring also stores the chain
+//! digest after each entry, which lets a leader check that a backup matches the leader's own history.
 
 use super::changes::{self, Encoded};
 use super::layout::Point;
@@ -46,7 +46,7 @@ struct Ring {
 
 struct Slot {
     entry: Entry,
-    /// The state after the entry; `None` if an earlier process has applied it.
+    /// The state after the entry; `None` if it was applied before the member's last start.
     state_after: Option<Point>,
     /// The ring's `added_bytes` before the entry.
     offset: u64,
@@ -94,8 +94,8 @@ impl Ring {
 }
 
 impl Tap {
-    /// Makes the tap of a member that has recovered `state`. The tap starts with the applied entries in `kept`,
-    /// provided that they include the last applied entry.
+    /// Makes a tap for the recovered `state`. `kept` are the log entries that are still in memory. If they reach the
+    /// last applied entry, the tap starts with the applied ones; otherwise it starts empty.
     pub(super) fn new(bytes_max: u64, state: &State, kept: &[Entry]) -> Self {
         let ring = Mutex::new(Ring { newest: point_of(state), ..Ring::default() });
         let tap = Self { bytes_max, ring, backlogged: Condvar::new() };
@@ -137,7 +137,7 @@ impl Tap {
         }
     }
 
-    /// The index after which the backlog begins, if it takes more than half of the tap.
+    /// If the backlog fills more than half of the tap, returns the index just before its first entry.
     fn spool_after(&self, ring: &Ring) -> Option<Index> {
         let backlog = ring.backlog()?;
         (ring.bytes_from(backlog.position) > self.bytes_max / 2).then_some(backlog.after)
@@ -183,7 +183,7 @@ impl Tap {
         ring.position(index + 1).is_none_or(|position| ring.bytes_from(position) >= CHANGES_BYTES_MAX as u64)
     }
 
-    /// The member's state, without a time.
+    /// The member's current state, with `time_ms` set to 0.
     pub(super) fn newest(&self) -> Point {
         self.ring.lock().newest
     }
@@ -238,7 +238,7 @@ impl Tap {
     }
 }
 
-/// The point of a state, without a time.
+/// Describes `state` as a point, with `time_ms` set to 0.
 fn point_of(state: &State) -> Point {
     Point { index: state.applied_index, time_ms: 0, revision: state.mvcc.revision(), digest: state.chain_digest }
 }

@@ -28,8 +28,8 @@ pub(super) struct Recheck {
     last_read: Option<Object>,
     /// The bytes that may still be read in this round. It is negative after a large object.
     credit_bytes: i64,
-    /// Whether it has moved on to the next backup since the last [`Recheck::take_begun`].
-    has_begun: bool,
+    /// Whether it has moved on to the next backup since the last [`Recheck::take_started_folder`].
+    has_started_folder: bool,
 }
 
 impl Recheck {
@@ -73,7 +73,7 @@ impl Recheck {
         Ok(())
     }
 
-    /// Returns the backup that is partly read, or else moves on to the next one, in a circle.
+    /// Returns the backup that is partly read, or else moves on to the next one, wrapping around after the last.
     fn continue_or_begin<'a>(&mut self, backups: &[&'a Backup]) -> Option<&'a Backup> {
         if self.last_read.is_some()
             && let Some(partly_read) = backups.iter().find(|backup| backup.folder == self.folder)
@@ -84,13 +84,13 @@ impl Recheck {
         let next = *backups.iter().find(|backup| backup.folder > self.folder).or(backups.first())?;
         self.folder = next.folder.clone();
         self.last_read = None;
-        self.has_begun = true;
+        self.has_started_folder = true;
         Some(next)
     }
 
     /// The folder of the backup that it has started to read since the last call, if any.
-    pub(super) fn take_begun(&mut self) -> Option<String> {
-        std::mem::take(&mut self.has_begun).then(|| self.folder.clone())
+    pub(super) fn take_started_folder(&mut self) -> Option<String> {
+        std::mem::take(&mut self.has_started_folder).then(|| self.folder.clone())
     }
 }
 

@@ -37,7 +37,7 @@ use std::path::{Path, PathBuf};
 /// The memory that a record takes beside its key while the index is built.
 const INDEX_BYTES_PER_RECORD: u64 = 200;
 
-/// Records that are compressed between two calls of [`give_way`].
+/// The number of records to compress between two calls of [`give_way`].
 const APPEND_RECORDS: usize = 64;
 
 /// What a replay may use.
@@ -89,7 +89,7 @@ pub(super) struct Replay {
 
     /// The outcome at the wanted revision. It is reused while the commands since then have changed nothing.
     saved_outcome: Option<Outcome>,
-    /// The result of a replay whose state has gone one revision beyond the wanted one.
+    /// The outcome at the wanted revision. It is set once `state` has gone one revision too far.
     final_outcome: Option<Outcome>,
 
     /// The bytes of memory that the budget allows.
@@ -168,7 +168,7 @@ impl Replay {
             let is_compaction = |command: &Command| matches!(command.request, Some(Request::Compaction(_)));
             batch.commands.retain(|command| !is_about_keys(command) && !is_compaction(command));
 
-            // The batch must still count as applied, and may not be empty. So it gets a command without an effect.
+            // The batch must still count as applied, and must not be empty. So it gets a command without an effect.
             let no_op = Request::LeaseCheckpoint(Default::default());
             batch.commands.push(Command { request: Some(no_op), ..Command::default() });
             self.apply(&Entry { data: command::encode(&batch), ..*entry })?;
@@ -176,7 +176,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies the entries that are new. They lead to `end`, and the state must pass through each of `waypoints`.
+    /// Applies the entries that are not applied yet. Checks the state against each of `waypoints` on the way, and
+    /// against `end` after the last entry.
     ///
     /// If one of the entries goes beyond `stop`, the replay stops there, and returns the index of that entry.
     ///
@@ -375,7 +376,8 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Reads all records that are not compacted, in revision order. They must have the tally of the index.
+    /// Reads all records that are not compacted, in revision order. Fails at the end if their tally differs from that
+    /// of the key index.
     pub(super) fn iter(&self) -> impl Iterator<Item = Result<Record>> {
         let mut scan = Scan::default();
         let mut slice = Vec::<Record>::new().into_iter();

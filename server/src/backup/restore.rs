@@ -21,7 +21,7 @@ use std::path::Path;
 /// A callback that gets the amount that is done, and the total.
 pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
-/// The clusters on a target that have `wanted` as their id or their folder; all of them without `wanted`.
+/// Lists the clusters on a target. If `wanted` is given, returns only those whose id or folder name matches it.
 ///
 /// # Errors
 ///

@@ -1,8 +1,8 @@
 //! Which backups the retention period no longer needs.
 //!
-//! A backup replaces all earlier ones once it began a whole period ago. Any wall clock may be wrong, that of this
-//! leader as well as the one that dated the backup, so the difference of the two is no proof of that age. A leader has
-//! two proofs:
+//! Once a backup is a whole retention period old, all earlier ones can be removed. Its date alone does not establish
+//! that age, because both this leader's wall clock and the clock that dated the backup may be wrong. So the leader
+//! needs one of two kinds of evidence:
 //! - it has itself known the backup for that long, by its monotonic clock;
 //! - the dates say so, and the sequence of the backups bears them out: each follows the one before it after at most
 //!   `--backup-full-interval`, so a week must have left a week's worth of backups.
@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(super) struct Retention<'a> {
     pub(super) period: Duration,
     pub(super) full_interval: Duration,
-    /// The time between two proofs, by which a full copy may be late.
+    /// The time between two proofs. A full copy may start this much later than scheduled.
     pub(super) round: Duration,
     /// The leader's wall clock.
     pub(super) now_ms: i64,
@@ -50,7 +50,7 @@ impl Retention<'_> {
         expired
     }
 
-    /// Whether the backup at `position` is proven to have begun a whole period ago.
+    /// Whether the backup at `position` is known to have begun a whole period ago.
     fn is_old(&self, backups: &[Backup], position: usize) -> bool {
         let backup = &backups[position];
         if (self.known_for)(backup) >= self.period {
@@ -70,12 +70,12 @@ impl Retention<'_> {
 
     /// The age of the first of `backups`, as the sum of the steps from each to the next, and from the last to now.
     fn age_by_sequence_ms(&self, backups: &[Backup]) -> i64 {
-        // The leader has watched the time since it first saw the last backup, so that part needs no wall clock.
+        // The time since the leader first saw the last backup is measured by the monotonic clock, so it can be trusted.
         let last = backups.iter().rfind(|backup| backup.start.is_some());
-        let watched_ms = last.map_or(0, |last| milliseconds((self.known_for)(last)));
+        let measured_ms = last.map_or(0, |last| milliseconds((self.known_for)(last)));
 
         // Walk backwards in time, and clamp each date to the date of the following backup, so that no step is negative.
-        let mut later_ms = self.now_ms.saturating_sub(watched_ms);
+        let mut later_ms = self.now_ms.saturating_sub(measured_ms);
         let mut steps_ms = Vec::new();
         for date_ms in dates_ms(backups).rev() {
             let date_ms = date_ms.min(later_ms);
@@ -83,8 +83,9 @@ impl Retention<'_> {
             later_ms = date_ms;
         }
 
-        // A step beyond the schedule is a wrong clock or a downtime, and its true length is unknown. The first few
-        // count as wrong clocks, which add nothing. Each further one counts as a downtime of one interval.
+        // A step that is longer than scheduled is due to a wrong clock or to downtime, and its true length is unknown.
+        // The first few count as wrong clocks, which add nothing. Each further one counts as a downtime of one
+        // interval.
         let interval_ms = milliseconds(self.full_interval);
         let scheduled_ms = milliseconds(self.full_interval.saturating_add(self.full_interval / 4 + self.round * 2));
         let (regular_ms, jumps): (Vec<i64>, Vec<i64>) = steps_ms.iter().partition(|step_ms| **step_ms <= scheduled_ms);
@@ -93,7 +94,7 @@ impl Retention<'_> {
         // A clock that is only a little wrong may have lengthened a regular step, so the longest does not count.
         let longest_ms = regular_ms.iter().copied().max().unwrap_or(0);
         let regular_sum_ms = regular_ms.into_iter().fold(0, i64::saturating_add) - longest_ms;
-        regular_sum_ms.saturating_add(downtimes.saturating_mul(interval_ms)).saturating_add(watched_ms)
+        regular_sum_ms.saturating_add(downtimes.saturating_mul(interval_ms)).saturating_add(measured_ms)
     }
 }
 

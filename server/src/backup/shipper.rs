@@ -34,13 +34,13 @@ pub(super) struct Shipper {
 
 #[derive(Clone, Copy)]
 struct OpenBackup {
-    /// The last state that the target has.
+    /// The last state that has been written to the target.
     end: Point,
     /// When this member has last written there, or tried to.
     last_attempt: Option<Instant>,
     /// Whether that attempt has failed.
     is_failing: bool,
-    /// Whether an object is wanted at once, with entries or without.
+    /// Whether to write an object at once, even if there are no new entries.
     is_flush_requested: bool,
 }
 
@@ -66,7 +66,8 @@ impl Shipper {
         });
     }
 
-    /// Whether a backup is open. It is closed when entries that it lacks are gone, and when the member no longer leads.
+    /// Whether a backup is open. It is closed when entries that it still needs have been dropped, or when the member no
+    /// longer leads.
     pub(super) fn is_open(&self, folder: &str) -> bool {
         self.backups.lock().contains_key(folder)
     }
@@ -105,7 +106,7 @@ impl Shipper {
         });
     }
 
-    /// Changes the open backups, and tells tap and spool which entries these still lack.
+    /// Changes the open backups, and then tells the tap and the spool which entries are still needed.
     fn modify_backups(&self, change: impl FnOnce(&mut BTreeMap<String, OpenBackup>)) {
         let mut backups = self.backups.lock();
         change(&mut backups);

@@ -68,7 +68,7 @@ pub(super) trait Objects: Send + Sync {
     fn remove(&self, paths: &[String]) -> Result<()>;
 }
 
-/// Where backups are, with their key.
+/// A backup location, together with the encryption key for its objects.
 #[derive(Clone)]
 pub struct Target {
     objects: Arc<dyn Objects>,
@@ -164,7 +164,8 @@ impl Target {
         self.unseal_or_reread(&fetch.path, fetched)
     }
 
-    /// Reads an object again if it seems missing or damaged, so that one wrong response fails no restore and no proof.
+    /// Reads an object again if it seems missing or damaged, so that one wrong response does not fail a restore or a
+    /// proof.
     fn unseal_or_reread(&self, path: &str, fetched: Result<Option<Vec<u8>>>) -> Result<Vec<u8>> {
         match self.unseal(path, fetched) {
             Err(error) if error.is::<Damage>() => {

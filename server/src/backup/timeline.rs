@@ -23,7 +23,7 @@ use mechi_proto::mechipb::Command;
 use mechi_proto::mechipb::command::Request;
 use std::collections::{BTreeSet, VecDeque};
 
-/// What a time means in a backup.
+/// The state that a wanted time resolves to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
     /// The state after this entry.
@@ -99,10 +99,10 @@ impl Stamp {
     }
 }
 
-/// The search for one time, which gets all stamps in the order of the entries.
+/// The search for the wanted time. It must be fed all stamps in log order.
 pub(super) struct Timeline {
     wanted_ms: i64,
-    /// The points that are yet to be added, ascending.
+    /// The points that have not been processed yet, ascending.
     points: VecDeque<Point>,
     /// The last entry that was added.
     index: Index,
@@ -122,7 +122,7 @@ pub(super) struct Timeline {
 ///
 /// # Errors
 ///
-/// An object that the state at that time needs is damaged, or the target fails.
+/// The target fails, or a restore of that time would need a damaged object.
 pub(super) fn find(
     target: &Target,
     backups: &[Backup],
@@ -135,8 +135,8 @@ pub(super) fn find(
         return Ok(timeline.finish());
     }
 
-    // No request in this backup is due, so only the date of the full copy suggests that the copy's content is due.
-    // Check this against the previous backup, which has the times of the requests that the copy contains.
+    // No request in this backup is due, so the result is the full copy itself, and rests on that copy's date alone.
+    // Check the date against the previous backup, which has the times of the requests that went into the copy.
     let start = backup.start.unwrap_or_default();
     let is_older_and_reaches_time =
         |older: &&Backup| older.is_restorable && older.start < backup.start && older.end.time_ms >= time_ms;

@@ -1,8 +1,8 @@
 //! A bucket of S3 as a target, configured by the `AWS_` variables.
 //!
 //! The crate object_store finds the credentials, signs the requests, and parses the responses. The rest is here:
-//! `settings` configures it, `transport` sends its requests, `xml` checks the responses before it reads them, and
-//! `retry` repeats a request that has failed.
+//! `settings` configures it, `transport` sends its requests, `xml` checks the responses before object_store reads them,
+//! and `retry` repeats a request that has failed.
 
 mod retry;
 mod settings;
@@ -29,7 +29,7 @@ pub(super) struct Bucket {
     retry: Retry,
     /// The prefix as the operator has given it.
     prefix: String,
-    /// The prefix under which the objects are. The first request finds it.
+    /// The prefix under which the objects are actually stored. It is determined on first use.
     stored_prefix: OnceLock<Path>,
     /// Runs on the calling threads, so that hashes and TLS do not delay the member's runtime. `None` only in `drop`.
     runtime: Option<Runtime>,

@@ -58,7 +58,7 @@ impl Client {
     /// widely supported.
     ///
     /// AWS refuses the header unless the signature covers it, and object_store signs further headers only if they are
-    /// the defaults of a store. Building a store sends nothing.
+    /// among a store's default headers, so each upload gets its own store. Building a store sends nothing.
     pub(super) fn store_for_upload(&self, bytes: &[u8]) -> Result<AmazonS3> {
         let Some(builder) = self.upload_builder.clone() else { return Ok(self.store.clone()) };
 

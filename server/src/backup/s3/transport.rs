@@ -193,7 +193,8 @@ fn add_proxy_credentials(request: &mut HttpRequest, proxy: &Intercept) {
     }
 }
 
-/// Turns a response into one that object_store cannot misread, or into a failure after which the request is repeated.
+/// Checks and normalizes a response, so that object_store cannot misread it. Returns an error if the request should be
+/// retried.
 fn interpret(response: Response<Vec<u8>>, is_listing: bool, secrets: &[String]) -> Result<HttpResponse, Transient> {
     let (mut head, body) = response.into_parts();
     let status = head.status;

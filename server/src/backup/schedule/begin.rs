@@ -90,7 +90,8 @@ impl Leadership<'_> {
         self.close_unproven();
         let folder = self.cluster.next_folder(&self.target, self.shared.source.member)?;
 
-        // Write the new backup even if the existing ones cannot be listed. It just cannot be proven until they can.
+        // Write the new backup even if the existing ones cannot be listed. Only its proof has to wait until listing
+        // works again.
         let is_listed = self.refresh(None).is_ok();
         let time_ms = now_ms();
         self.shared.catch_up()?;

@@ -1,8 +1,8 @@
 //! Removes expired and unfinished backups, and writes the pending marks (empty objects that record the leader's
 //! findings about a backup).
 //!
-//! The removals come first, because a full target has no room for the marks before them. The marks are written even if
-//! a removal fails, because a target may forbid removals altogether.
+//! The removals come first, because on a full target they make room for the marks. The marks are written even if a
+//! removal fails, because a target may forbid removals altogether.
 
 use super::Leadership;
 use crate::backup::chain::Backup;

@@ -1,7 +1,7 @@
 //! The work after each proof: combining small objects, rereading older backups, and retrying the proofs of backups that
 //! are marked as damaged. A proof and this work make up one *round*.
 //!
-//! None of it is needed for the current backup to restore. So its failures are reported, and leave the proof valid.
+//! The current backup can be restored without this work. So a failure here is reported, but leaves the proof valid.
 
 use super::{Current, Leadership, RECHECK_ROUNDS};
 use crate::backup::Damage;
@@ -57,11 +57,11 @@ impl Leadership<'_> {
         // The callback borrows `self`, so move `older_recheck` out of `self` during the call.
         let mut recheck = std::mem::take(&mut self.older_recheck);
         let read = recheck.run(&self.target, &older, OLDER_RECHECK_ROUNDS, &|| self.ensure_still_open(&current.folder));
-        let begun = recheck.take_begun().and_then(|folder| self.survey.get(&folder).cloned());
+        let started = recheck.take_started_folder().and_then(|folder| self.survey.get(&folder).cloned());
         self.older_recheck = recheck;
         read?;
 
-        let Some(backup) = begun else { return Ok(()) };
+        let Some(backup) = started else { return Ok(()) };
         if let Some(object) = find_other_history(&self.target, &backup)? {
             tracing::warn!(backup = backup.folder, "two copies of the cluster have written to an older backup");
             self.survey.mark(&backup.folder, fork_mark(backup.name()));

@@ -88,12 +88,12 @@ struct Leadership<'a> {
     last_proven: Option<String>,
     /// The number of backups in a row that were damaged.
     damaged_in_a_row: u32,
-    /// The damage that was seen once in the current backup.
+    /// Unconfirmed damage in the current backup.
     suspicions: Suspicions,
 
     /// How far the rereading of all backups other than the current one has come.
     older_recheck: Recheck,
-    /// The damage that was seen once in those other backups.
+    /// Unconfirmed damage in those other backups.
     older_suspicions: Suspicions,
     /// The repeated proofs of backups that are marked as damaged.
     retrials: Retrials,
@@ -255,7 +255,8 @@ impl<'a> Leadership<'a> {
             tracing::info!(backup = folder, revision = point.revision, "the backup is proven");
             self.last_proven = Some(folder.clone());
         } else {
-            // Reset the backoff only from the second proof on: a target may damage every backup soon after its first.
+            // Reset the backoff only from the second proof on: a target may damage every backup soon after that
+            // backup's first proof.
             self.damaged_in_a_row = 0;
         }
         current.proven_rounds += 1;
@@ -328,8 +329,8 @@ impl<'a> Leadership<'a> {
         let age = Duration::from_millis((now_ms() - start.time_ms).unsigned_abs());
 
         let is_old = age.as_millis() >= self.shared.source.setup.config.full_interval.as_millis();
-        // After a downgrade, the older version of Mechi could not replay the entries from before it. It would continue
-        // this backup, fail to prove it, and mark it as damaged.
+        // The older version of Mechi could not replay the entries from before a downgrade. It would continue this
+        // backup, fail to prove it, and mark it as damaged.
         let predates_downgrade = start.index < self.downgraded_at();
         let has_many_objects = backup.changes.len() + backup.redundant.len() >= CHANGES_OBJECTS_MAX;
         let has_large_changes = backup.changes_bytes > backup.full_bytes.max(CHANGES_TOTAL_BYTES_MIN);
