@@ -32,7 +32,8 @@ use std::time::{Duration, Instant};
 /// Time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The warning for a restore that cannot determine which changes, other than those of keys, it undoes.
+/// A restore lists the changes that it undoes besides those of keys. It prints this warning if it cannot determine
+/// them.
 const UNLISTED_CHANGES_WARNING: &str =
     "later changes of users, roles and authentication are undone, and cannot be listed";
 

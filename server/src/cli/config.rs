@@ -155,7 +155,7 @@ impl Report {
         shown
     }
 
-    /// Adds what a start with a valid configuration would warn about or refuse.
+    /// Adds the warnings and errors of the checks that a starting member runs once its flags are accepted.
     fn check_start(&mut self, config: &Config) {
         self.warnings.extend(crate::tls::warnings(config));
 

@@ -229,7 +229,8 @@ impl<'a> CommandLine<'a> {
         }
     }
 
-    /// The TLS and the local address of a member that needs no certificate from the cluster.
+    /// Loads the TLS settings and the source address from the member's own flags. Used if the cluster need not issue a
+    /// certificate.
     fn own_transport(&self, defaults: &Defaults) -> Result<(Sides, Option<IpAddr>)> {
         match action::action_with(&self.member_args, self.env, defaults) {
             Action::Run(config, _) => Ok((Sides::load(&config)?, config.peer_source)),

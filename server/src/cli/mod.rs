@@ -22,7 +22,8 @@ use crate::allocator;
 use crate::telemetry::logs;
 use std::process::ExitCode;
 
-/// The program without its allocator; returns the process's exit code. `version` is `VERSION+COMMIT`.
+/// Runs the program, and returns its exit code. The binary itself declares the global allocator. `version` is
+/// `VERSION+COMMIT`.
 pub fn main(version: &'static str) -> ExitCode {
     crate::config::help::Build::set(version);
     // The memory limit is not known yet (0). A member configures the allocator again once it has read its flags.

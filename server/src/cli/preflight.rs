@@ -1,4 +1,4 @@
-//! The checks of a start that need only the configuration and the files that it names.
+//! Startup checks that need only the configuration and the files that it names.
 //!
 //! A starting member runs these checks first. `mechi config` and `mechi prepare` run them too, to predict whether a
 //! start would succeed. In a takeover, they run while the member can still go back to etcd. Each check calls the same
@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 
 const CHECKS: [fn(&Config) -> Result<()>; 4] = [log_files, token_keys, backup_target, trace_collector];
 
-/// The reasons for which a start is refused. It must not be called within a runtime.
+/// The reasons for which a start is refused. It must not be called within a tokio runtime.
 pub(super) fn refusals(config: &Config) -> Vec<String> {
     CHECKS.iter().filter_map(|check| check(config).err()).map(|error| format!("{error:#}")).collect()
 }

@@ -16,7 +16,7 @@ pub(super) const FOLDER: &str = "ca";
 /// The folder of the new CAs during a rotation.
 const NEXT_FOLDER: &str = "ca/next";
 
-/// The empty file whose existence makes the new CAs sign.
+/// An empty marker file. Once it exists, certificates are signed by the new CAs.
 const SIGNS_MARKER: &str = "ca/next/signs";
 
 /// How far a rotation of the CAs has come.
@@ -26,7 +26,7 @@ pub(super) enum Phase {
     Settled,
     /// Old and new CAs are trusted, and the old ones sign.
     Trusting,
-    /// The new ones sign.
+    /// Old and new CAs are trusted, and the new ones sign.
     Issuing,
 }
 

@@ -51,7 +51,7 @@ pub(super) struct CertificateFile {
     pub(super) role: Role,
 }
 
-/// A holder's copy of trusted CAs that is missing or outdated.
+/// A missing or outdated file of trusted CAs in a holder's folder.
 pub(super) struct StaleCopy<'a> {
     pub(super) path: PathBuf,
     /// The text that it should have.
@@ -59,7 +59,7 @@ pub(super) struct StaleCopy<'a> {
 }
 
 impl Holder {
-    /// Lists all members, and then all clients, in the folder of all certificates.
+    /// Lists all members, and then all clients, in the certificate directory `root`.
     pub(super) fn list_all(root: &Path) -> Result<Vec<Self>> {
         let mut holders = Self::list(root, Kind::Member)?;
         holders.extend(Self::list(root, Kind::Client)?);
@@ -94,7 +94,7 @@ impl Holder {
         roles.map(|&role| CertificateFile { path: self.folder.join(format!("{}.crt", role.file())), role })
     }
 
-    /// Its copies of the trusted CAs that differ from `authorities`.
+    /// Compares the holder's files of trusted CAs with `authorities`, and returns those that are out of date.
     pub(super) fn stale_copies<'a>(&self, authorities: &'a Authorities) -> Vec<StaleCopy<'a>> {
         let mut stale = Vec::new();
         for &ca in self.kind.trusted_cas() {

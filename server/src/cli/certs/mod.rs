@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ca/             members-ca.crt, .key   clients-ca.crt, .key
-//! ca/next/        the same during a rotation, and from its second step on the empty file `signs`
+//! ca/next/        the new CAs during a rotation; its second step adds the empty file `signs`
 //! members/NAME/   server, peer, gateway: each .crt and .key; members-ca.crt, clients-ca.crt
 //! clients/NAME/   client: .crt and .key; members-ca.crt
 //! ```
@@ -33,7 +33,7 @@ use std::process::ExitCode;
 
 /// What a command has done. Each `until` is the expiry time of the new certificates, in seconds since 1970.
 enum Done {
-    /// The folder has its CAs.
+    /// The folder was created, with both CAs.
     Made { folder: PathBuf, until: u64 },
     /// There is a new member.
     Member { folder: PathBuf, name: String, hosts: Vec<Host>, until: u64 },

@@ -42,12 +42,12 @@ pub(super) fn dump(
     if segments.is_empty() {
         out.head("log", &[("found", "none".into())])?;
         // The file `vouched` records the last durable position. If it names a segment, report that segment as missing.
-        let newest = inspect::vouched_position(disk, WAL_FOLDER).ok().filter(|said| said.segment > 0);
-        let file = newest.map_or(WAL_FOLDER.to_owned(), |said| path(said.segment));
+        let newest = inspect::vouched_position(disk, WAL_FOLDER).ok().filter(|durable| durable.segment > 0);
+        let file = newest.map_or(WAL_FOLDER.to_owned(), |durable| path(durable.segment));
         return Ok(out.damage(&file, None, "the log is missing")?);
     }
 
-    // The verdict comes first: the rest may be long, and the verdict explains it.
+    // Print the verdict first, because it helps in reading the long listing that follows.
     let judged = print_verdict(disk, snapshot, recorded, out)?;
     if let Err(error) = inspect::check_vouched(disk, WAL_FOLDER) {
         out.damage(&format!("{WAL_FOLDER}/{}", inspect::VOUCHED), None, &error.to_string())?;
@@ -122,7 +122,7 @@ fn judge(disk: &ReadOnly, snapshot: Option<(Index, Term)>) -> Result<Judged, Fat
     Ok(judged)
 }
 
-/// Prints the verdict on a WAL that a member would start on.
+/// Prints the verdict for an intact WAL.
 fn print_whole(judged: &Judged, out: &mut Out) -> Result<()> {
     let (first, last) = judged.entries;
     let entries = if last >= first { format!("{first} to {last}") } else { format!("none behind {last}") };
@@ -187,8 +187,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Reports damage if a segment is truncated, or if the position from which it continues its predecessor does not
-    /// exist. `all` lists the existing segments.
+    /// Reports damage if a segment is truncated, or if its *base* is missing. The base is the position in an earlier
+    /// segment from which this one continues. `all` lists the existing segments.
     fn check_ends(&mut self, segment: &SeenSegment, all: &[u64]) -> Result<()> {
         if segment.bytes < segment.allocated_bytes {
             let what = format!("the file was made with {} bytes, and ends here", segment.allocated_bytes);
@@ -249,7 +249,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Reports invalid bytes: as damage within the WAL, else as a note.
+    /// Reports invalid bytes. They count as damage if recovery needs them, and otherwise get only a note.
     fn report_invalid(&mut self, segment: &SeenSegment, offset: u64, what: &str) -> Result<()> {
         let file = format!("{WAL_FOLDER}/{}", segment.file);
         let note = match self.region(Position { segment: segment.id, offset }) {

@@ -88,7 +88,8 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     Ok(())
 }
 
-/// Refuses the WAL of another member, and reports damage of the files `pair`, which tie a WAL to its data directory.
+/// Refuses the WAL of another member, and reports damage to the two files named `pair`, which tie a WAL to its data
+/// directory.
 ///
 /// If the WAL is missing, the error names its last location.
 fn check_wal_belongs(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()> {
@@ -130,7 +131,7 @@ fn check_wal_belongs(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> R
     Ok(())
 }
 
-/// Reads the file `pair` in `dir`; `None` if it is missing, or if it is damaged, which is reported.
+/// Reads the `pair` file in `dir`. Returns `None` if it is missing or damaged, and reports the damage.
 fn read_tie(disk: &ReadOnly, dir: &str, out: &mut Out) -> Result<Option<Tie>> {
     match Tie::read(disk, dir) {
         Ok(tie) => Ok(tie),

@@ -16,7 +16,7 @@ enum Presence {
     Optional,
 }
 
-/// Prints whose directory this is, and the damage of `identity`, `founders` and `advertised`.
+/// Prints the ids of the cluster and the member, and reports any damage to `identity`, `founders` and `advertised`.
 pub(super) fn dump(disk: &ReadOnly, out: &mut Out) -> Result<()> {
     let identity = check(disk, "identity", Presence::Required, out, Identity::decode)?;
     if let Some(Identity { cluster_id, member_id, .. }) = &identity {

@@ -78,7 +78,7 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
     }
 }
 
-/// Whether a folder was last changed since the machine has started; true if that is not known.
+/// Whether a folder has been modified since the machine booted; true if that is not known.
 fn is_of_this_boot(path: &Path) -> bool {
     let Ok(modified) = fs::metadata(path).and_then(|metadata| metadata.modified()) else { return true };
     let Ok(age) = modified.elapsed() else { return true };
@@ -94,7 +94,7 @@ fn print_contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Re
         }
     };
 
-    // The generations that the checkpoint names are sealed.
+    // Start with all generations, and remove those in the checkpoint, which are sealed.
     let mut unsealed = store.list()?;
     let mut wanted = Tally::default();
     let mut found = Tally::default();

@@ -37,7 +37,7 @@ pub(super) const SNAP: &str = "snap";
 
 const UNREADABLE_ADVICE: &str = "check disk, mount and permissions";
 
-/// Computes the state, with its older values in `store`. Adds to `notes` what the operator should know about it.
+/// Computes the state, with its older values in `store`. Adds any remarks for the operator to `notes`.
 pub(super) fn read(
     arguments: &Arguments,
     scratch_dir: &Path,
@@ -49,8 +49,8 @@ pub(super) fn read(
 
     let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE_ADVICE)?;
     let database = DatabaseFiles::fullest(&databases);
-    // Early versions wrote no file `vouched`, so its absence need not be damage. A WAL tag, or a database in the
-    // current format, shows that the directory is from a version that writes it.
+    // Early versions did not write the file named `vouched`, so its absence need not be damage. A WAL tag, or a
+    // database in the current format, shows that the directory is from a version that writes it.
     let has_had_vouched = wal_tag::is_in(disk, "").context(UNREADABLE_ADVICE)? || !database.generations().is_empty();
     let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE_ADVICE)?;
@@ -214,7 +214,7 @@ fn is_damage(error: &Fatal) -> bool {
     }
 }
 
-/// Refuses a missing WAL, and that of another member.
+/// Fails if the WAL belongs to another member, or if it is missing and `--allow-loss` is not set.
 fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
     let data_dir = arguments.data_dir.display();
     let wal_path = disk.resolve(WAL);

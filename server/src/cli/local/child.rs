@@ -36,7 +36,7 @@ pub struct Member {
     /// Where it listens for the other members.
     pub peer: Address,
     client: Address,
-    /// What the member does if it has no data: join the existing cluster (true), or found a new one (false).
+    /// What the member does if it has no data: join the existing cluster (true), or bootstrap a new one (false).
     pub joins: bool,
     /// The flags that identify the member. `mechi import` takes the same ones.
     identity: Vec<String>,

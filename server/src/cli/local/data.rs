@@ -38,7 +38,7 @@ pub(super) fn is_founded(dir: &Path, members: &[Member]) -> Result<bool> {
 
 /// Gives every member of a new cluster the keys of a snapshot. After a failure the folder is as it was.
 pub(super) fn restore(dir: &Path, members: &[Member], snapshot: &Path) -> Result<()> {
-    // Mark first. If the restore is killed halfway, the members without data must not found an empty cluster later.
+    // Mark first. If the restore is killed halfway, the members without data must not bootstrap an empty cluster later.
     mark_founded(dir)?;
 
     let Err(error) = members.iter().try_for_each(|member| member.import(snapshot)) else { return Ok(()) };

@@ -92,7 +92,7 @@ async fn end_of_input() {
     let _ = rx.await;
 }
 
-/// The flags for every member. By default, the members share the memory that one alone would take.
+/// The flags for every member. Unless `--memory-limit` is given, the machine's memory is divided among the members.
 fn member_flags(arguments: &Arguments, members: usize) -> Vec<String> {
     let mut flags = arguments.flags.clone();
     if !flags.iter().any(|flag| flag.trim_start_matches('-').starts_with("memory-limit")) {
@@ -243,7 +243,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Notes that a member has begun to serve.
+    /// Checks whether member `n` has begun to serve, and records it if so.
     ///
     /// # Errors
     ///
