@@ -7,13 +7,13 @@ use mechi_core::limits::MEMBERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The advice in the error for a TLS listener that other machines could use without a certificate or a password.
+/// Advice for the operator, shown if other machines could use a TLS listener without a certificate or a password.
 pub const WITHOUT_CERTIFICATES: &str = "add --trusted-ca-file and --client-cert-auth; or first start on loopback and run \
                                         `mechictl auth enable`; or let every machine in with --insecure-listen";
 
-/// The kind of caller of a listener, which decides the protection that it needs on a non-local address.
+/// Who connects to a listener. This determines how the listener must be protected on a non-local address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum Audience {
     /// Clients need TLS, and either client certificates or passwords.
     Clients {
         /// `--insecure-listen` allows clients without either.
@@ -36,49 +36,51 @@ pub enum Reach {
 ///
 /// A URL has a DNS name, is secure without a certificate, or is not safe to listen on. The first two errors use etcd's
 /// wording, and the last error names the missing flags.
-pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> Result<Vec<Url>, String> {
+pub fn listeners(flags: &Flags, flag: &str, audience: Audience, tls: Option<&Tls>) -> Result<Vec<Url>, String> {
     let urls = urls::parse_list(flags.get(flag))?;
     for url in &urls {
         url.bind_ip()?;
         if url.is_secure() && tls.is_none() {
-            return Err(missing_certificate(flag, url, reach));
+            return Err(missing_certificate(flag, url, audience));
         }
-        check_protection(flag, url, reach, tls)?;
+        check_protection(flag, url, audience, tls)?;
     }
     Ok(urls)
 }
 
-fn missing_certificate(flag: &str, url: &Url, reach: Reach) -> String {
-    match reach {
-        Reach::Clients { .. } => {
+fn missing_certificate(flag: &str, url: &Url, audience: Audience) -> String {
+    match audience {
+        Audience::Clients { .. } => {
             format!("TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme")
         }
-        Reach::Everyone => {
+        Audience::Everyone => {
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".into()
         }
-        Reach::Members { .. } => format!(
+        Audience::Members { .. } => format!(
             "--{flag}={url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or --peer-auto-tls"
         ),
     }
 }
 
 /// Refuses a listener that would let any machine in, unless the operator has allowed that.
-fn check_protection(flag: &str, url: &Url, reach: Reach, tls: Option<&Tls>) -> Result<(), String> {
+fn check_protection(flag: &str, url: &Url, audience: Audience, tls: Option<&Tls>) -> Result<(), String> {
     let requires_certificates = url.is_secure() && tls.is_some_and(|tls| tls.authorities.is_some());
     if url.is_local() || requires_certificates {
         return Ok(());
     }
 
-    let (why, hint) = match reach {
-        Reach::Everyone | Reach::Clients { insecure: true, .. } | Reach::Members { insecure: true } => return Ok(()),
-        Reach::Clients { .. } if !url.is_secure() => (
+    let (why, hint) = match audience {
+        Audience::Everyone | Audience::Clients { insecure: true, .. } | Audience::Members { insecure: true } => {
+            return Ok(());
+        }
+        Audience::Clients { .. } if !url.is_secure() => (
             "without TLS",
             "use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; --insecure-listen \
              allows clients from other machines all the same",
         ),
-        Reach::Clients { may_have_users: true, .. } => return Ok(()),
-        Reach::Clients { .. } => ("without client certificates", WITHOUT_CERTIFICATES),
-        Reach::Members { .. } => (
+        Audience::Clients { may_have_users: true, .. } => return Ok(()),
+        Audience::Clients { .. } => ("without client certificates", WITHOUT_CERTIFICATES),
+        Audience::Members { .. } => (
             "without certificates of all members",
             "use https with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file; in a private network, \
              --insecure-peers (ETCD_INSECURE_PEERS=true) allows members without certificates",

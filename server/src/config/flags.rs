@@ -1,8 +1,8 @@
 //! Flag values: the command line, read by the rules of Go's `flag` package, and the values of all sources.
 //!
 //! clap cannot be used, because Go's rules differ. Go stops at the first word that is not a flag, lets a flag repeat
-//! (the last one wins), takes a boolean's value only after `=`, and words its refusals in a way that clients' test
-//! suites match on.
+//! (the last one wins), takes a boolean's value only after `=`, and has error messages that clients' test suites match
+//! on.
 
 use super::findings::Findings;
 use super::pasted_text;
@@ -236,7 +236,8 @@ impl Flags {
         self.changed().any(|changed| changed.flag.name == name)
     }
 
-    /// The flags whose value differs from the default. A flag that even etcd ignores is included whenever it is set.
+    /// The flags whose value differs from the default. An [`Effect::Ignored`] flag is included whenever it is set, even
+    /// to its default.
     pub fn changed(&self) -> impl Iterator<Item = Changed<'_>> {
         self.values.iter().filter_map(|(name, setting)| {
             let flag = table::find(name).expect("only flags of the table are set");

@@ -24,7 +24,7 @@ pub const GREETING_SLOW_AFTER: Duration = Duration::from_secs(1);
 /// How long a TLS handshake may take; then the connection is closed.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a refused client may take to read why; then the connection is closed.
+/// How long a refused client may take to read the reason for its refusal; then the connection is closed.
 pub const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Refused connections that one listener logs within [`ACCEPT_LOG_PAUSE`]. The same limit applies separately to refused
@@ -61,8 +61,8 @@ pub const FIELDS_BYTES_MAX: usize = 1 << 20;
 /// otherwise the request is refused. The bound is needed because one byte of HPACK can expand to 4 KiB.
 pub const FIELDS_EXPANSION_BYTES: usize = 16 << 10;
 
-/// Streams that another member may reset before this one accepts them; with more, its connection is closed as a defence
-/// against rapid reset (CVE-2023-44487).
+/// How many streams a peer may reset before this member has accepted them; with more, its connection is closed as a
+/// defence against rapid reset (CVE-2023-44487).
 pub const PENDING_RESETS_MAX: usize = 2_000;
 
 /// A *rapid reset* cancels a call before it has begun. A connection is closed when its rapid resets outnumber its other
@@ -78,7 +78,7 @@ pub const TURN_FRAMES_MAX: usize = 512;
 /// far a connection can exceed [`TURN_FRAMES_MAX`].
 pub const HTTP2_READ_BYTES_MAX: usize = 32 << 10;
 
-/// The memory that one connection's unread DATA frames of less than 256 bytes may take; with more, the connection is
+/// The memory limit for one connection's unread small DATA frames (under 256 bytes); with more, the connection is
 /// closed. It is enough for a stream's whole window of keep-alives, which pile up while there is no leader.
 pub const SMALL_FRAMES_BYTES_MAX: usize = 20 << 20;
 
@@ -108,8 +108,8 @@ pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 /// How long a health check's read may take; then it counts as failed.
 pub const HEALTH_READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Client API versions told apart in metrics; further ones count as `other`, so that clients cannot create an unbounded
-/// number of series.
+/// The maximum number of distinct client API versions in the metrics; further ones count as `other`, so that clients
+/// cannot create an unbounded number of series.
 pub const CLIENT_VERSIONS_MAX: usize = 64;
 
 /// The fixed overhead for connections, requests in flight and code. The default memory limit is `(machine's or cgroup's
@@ -151,7 +151,7 @@ pub const FILE_DEPTH_MAX: usize = 16;
 /// memory.
 pub const FILE_VALUES_MAX: usize = 10_000;
 
-/// Bytes that the anchors and aliases of a config file copy; a file that copies more is refused.
+/// How many bytes may be copied to expand a config file's YAML anchors and aliases; a file that needs more is refused.
 pub const FILE_COPIED_BYTES_MAX: usize = 64 << 20;
 
 /// How many lines before a syntax error are searched for its cause.
@@ -161,7 +161,7 @@ pub const CAUSE_LINES_MAX: usize = 10;
 /// end; then it is given up.
 pub const UNFINISHED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes by which an unfinished input must grow to get [`UNFINISHED_TIMEOUT`] again.
+/// Each time an unfinished input has grown by this much, its [`UNFINISHED_TIMEOUT`] starts over.
 pub const UNFINISHED_STEP_BYTES: usize = 64 << 10;
 
 /// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; peers have a separate budget of half that

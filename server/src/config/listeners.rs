@@ -1,6 +1,6 @@
 //! Reads the listen URLs together with their TLS settings, because whether a URL is safe depends on both.
 
-use super::addresses::{self, Reach};
+use super::addresses::{self, Audience};
 use super::flag_reader::FlagReader;
 use super::flags::Flags;
 use super::notice::Notice;
@@ -66,7 +66,7 @@ impl Security {
     /// Reads `--listen-peer-urls`.
     pub(super) fn peer_listeners(&self, reader: &mut FlagReader<'_>) -> Vec<Url> {
         let insecure = reader.boolean("insecure-peers");
-        let urls = self.listeners(reader, "listen-peer-urls", Reach::Members { insecure });
+        let urls = self.listeners(reader, "listen-peer-urls", Audience::Members { insecure });
 
         if insecure {
             let notice = Notice::warn(
@@ -82,10 +82,10 @@ impl Security {
     /// authentication may already be enabled.
     pub(super) fn client_listeners(&self, reader: &mut FlagReader<'_>, may_have_users: bool) -> ClientListeners {
         let insecure = reader.boolean("insecure-listen");
-        let reach = Reach::Clients { insecure, may_have_users };
-        let urls = self.listeners(reader, "listen-client-urls", reach);
-        let http_urls = self.listeners(reader, "listen-client-http-urls", reach);
-        let metrics_urls = self.listeners(reader, "listen-metrics-urls", Reach::Everyone);
+        let audience = Audience::Clients { insecure, may_have_users };
+        let urls = self.listeners(reader, "listen-client-urls", audience);
+        let http_urls = self.listeners(reader, "listen-client-http-urls", audience);
+        let metrics_urls = self.listeners(reader, "listen-metrics-urls", Audience::Everyone);
 
         let remote: Vec<Url> = urls.iter().chain(&http_urls).filter(|url| !url.is_local()).cloned().collect();
         let asks_for_certificates = self.clients.as_ref().is_some_and(|tls| tls.authorities.is_some());
@@ -97,9 +97,9 @@ impl Security {
         ClientListeners { urls, http_urls, metrics_urls, requires_authentication: is_unprotected && !insecure }
     }
 
-    fn listeners(&self, reader: &mut FlagReader<'_>, name: &str, reach: Reach) -> Vec<Url> {
-        let tls = if matches!(reach, Reach::Members { .. }) { &self.peers } else { &self.clients };
-        match addresses::listeners(reader.flags, name, reach, tls.as_ref()) {
+    fn listeners(&self, reader: &mut FlagReader<'_>, name: &str, audience: Audience) -> Vec<Url> {
+        let tls = if matches!(audience, Audience::Members { .. }) { &self.peers } else { &self.clients };
+        match addresses::listeners(reader.flags, name, audience, tls.as_ref()) {
             // Suppress the error, since it may be a mere consequence of the invalid TLS settings, which have been
             // reported.
             Err(_) if self.is_refused => Vec::new(),

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 /// member down, while an overestimate can get it killed.
 const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
 
-/// Whether the configuration of this process has asked for [`default_limit`].
+/// Whether `--memory-limit` was left unset, so that this process uses [`default_limit`].
 static IS_LIMIT_DERIVED: AtomicBool = AtomicBool::new(false);
 
 /// The files of one version of cgroups.

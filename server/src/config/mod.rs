@@ -60,7 +60,7 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// Time without a leader after which a member starts an election.
     pub election_timeout: Duration,
-    /// Whether the member leads only while no other can.
+    /// Whether the member avoids being the leader as long as another member could lead.
     pub avoids_leadership: bool,
 
     /// The listen URLs for peers; addresses other than loopback use mutual TLS, unless `insecure_peers` is set.
@@ -182,7 +182,7 @@ pub struct Traces {
     pub service: String,
     /// The attribute `service.instance.id`.
     pub instance: String,
-    /// Calls per million that are sampled if their client has not decided.
+    /// How many calls per million are traced, among those whose client has made no sampling decision.
     pub per_million: u32,
 }
 

@@ -46,7 +46,7 @@ pub struct Tls {
     pub common_names: Vec<String>,
     /// Host names, one of which the other end's certificate must have; any if empty.
     pub host_names: Vec<String>,
-    /// Whether a client's common name is its user.
+    /// Whether the common name in a client's certificate is used as its user name.
     pub names_users: bool,
     /// Whether the names in a certificate must resolve to the connection's remote address.
     pub checks_address: bool,
@@ -108,7 +108,7 @@ const NOT_OFFERED: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// A flag, and the reason why the start is refused for it.
+/// The name of an invalid flag, and the error message.
 pub type Fault = (&'static str, String);
 
 /// The flags of one side.

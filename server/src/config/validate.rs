@@ -63,7 +63,7 @@ fn read_all(reader: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
     let features = reader.unwrap_or_refuse(&["feature-gates"], gates::features(flags));
 
     // --initial-cluster may spell this member's URLs differently from --initial-advertise-peer-urls. Prefer the
-    // spelling in --initial-cluster, since that is the one that the other members see.
+    // spelling in --initial-cluster, since that is what the other members see.
     let initial_cluster = addresses::initial_cluster(flags, &name, &own_peer_urls, security.peers.as_ref());
     let listed = initial_cluster.as_ref().ok().and_then(|members| members.get(&name).cloned());
     let advertise_peer_urls = listed.unwrap_or(own_peer_urls);

@@ -104,7 +104,7 @@ fn load(path: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// An error of the operating system in Go's words: in lower case, without its number.
+/// An error of the operating system as Go formats it: starting in lower case, and without the error number.
 fn in_go_wording(error: &std::io::Error) -> String {
     let mut text = error.to_string();
     if let Some(number_begins) = text.find(" (os error") {
