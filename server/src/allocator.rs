@@ -118,7 +118,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// Configures the allocator for the start, during which the member counts as busy.
+/// Configures the allocator for startup, during which the member counts as busy.
 pub fn configure(memory_limit: u64) {
     MAY_KEEP_PAGES.store(memory_limit >= KEEPS_PAGES_BYTES_MIN, Relaxed);
     mi_option_set(OPTION_PAGE_FULL_RETAIN, 0);

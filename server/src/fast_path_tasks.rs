@@ -1,12 +1,12 @@
 //! Tasks that the [fast path](crate::pipeline::fast_path) can poll itself: the connections to other members.
 //!
-//! A turn of the driver that sends to two peers wakes two tasks, and the runtime then wakes a second thread. That takes
+//! When the driver sends to two peers, it wakes two tasks, and the runtime then wakes a second thread. That takes
 //! longer than writing both messages to their sockets.
 //!
-//! So the future of such a task is stored behind a lock, where any thread can poll it, and it has a waker of its own.
-//! Normally that waker wakes an ordinary tokio task, which polls the future. But while the fast path runs a turn, the
-//! waker only adds the task to a list, and the fast path polls it afterwards. No wake-up is lost: each task on the list
-//! is either polled, or woken on the runtime.
+//! So each task's future is stored behind a lock, where any thread can poll it, and it has a waker of its own. Normally
+//! that waker wakes an ordinary tokio task, which polls the future. But while the fast path runs a turn, the waker only
+//! adds the task to a list, and the fast path polls it afterwards. No wake-up is lost: each task on the list is either
+//! polled, or woken on the runtime.
 
 use crate::limits::FAST_PATH_POLL_ROUNDS_MAX;
 use futures_util::FutureExt;
@@ -104,7 +104,7 @@ impl Drop for RuntimeTask {
     }
 }
 
-/// Tasks that were woken and not polled yet. Dropping this leaves them to the runtime.
+/// Tasks that were woken and not polled yet. If this is dropped, they are woken on the runtime instead.
 pub(crate) struct Woken {
     tasks: Vec<Arc<Task>>,
 }

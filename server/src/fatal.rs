@@ -50,7 +50,7 @@ pub fn guarded<T>(work: impl FnOnce() -> T) -> thread::Result<T> {
     result
 }
 
-/// Runs work of the essential thread `name` on any thread, so that a panic in it ends the process.
+/// Runs `work` on the current thread on behalf of the essential thread `name`. A panic in `work` ends the process.
 pub fn essential<T>(name: &'static str, work: impl FnOnce() -> T) -> T {
     STANDS_IN_FOR.set(Some(name));
     let result = work();

@@ -123,7 +123,7 @@ pub const SEAT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Bytes per second that the lists of one identity may read while other identities are active; further slices wait.
 pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
 
-/// The time by which lists may be ahead of [`LIST_BYTES_PER_SECOND`], so that a short list never waits.
+/// The burst allowance of [`LIST_BYTES_PER_SECOND`], as a time at that rate. It keeps short lists from waiting.
 pub const LIST_BURST: Duration = Duration::from_millis(250);
 
 // The response budget.
@@ -211,7 +211,7 @@ pub const READY_BYTES_MAX: u64 = 1 << 20;
 /// uncopied.
 pub const COPY_BYTES_MAX: usize = 16 * 1024;
 
-/// Estimated bytes that one key costs while a sorted or filtered range is arranged.
+/// The estimated memory per key while a range is being sorted or filtered.
 pub const ARRANGED_KEY_BYTES: u64 = 128;
 
 /// Entries in the cache that remembers how many keys remain after a page of a list. Above this number the oldest count
@@ -257,7 +257,7 @@ pub const FAST_PATH_POLL_ROUNDS_MAX: usize = 4;
 /// durable.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 
-/// The shortest time between two fsyncs of the WAL's file `vouched`. The file is synced only after new writes.
+/// The WAL's `vouched` file is fsynced after writes, but at most once in this interval.
 pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bytes of two WAL segments on a large disk.
@@ -354,7 +354,7 @@ pub const SCRUB_REST_SPEEDUP: u32 = 8;
 /// A step of the scrubber counts as at least this many bytes, which bounds its reads of small files.
 pub const SCRUB_STEP_BYTES_MIN: u64 = 64 << 10;
 
-/// Bytes a second that the scrubber spends on a file that keeps growing; a larger one is read again less often.
+/// The scrubber's read rate for a file that keeps growing. The larger such a file is, the less often it is reread.
 pub const SCRUB_GROWING_BYTES_PER_SECOND: u64 = 128 << 10;
 
 /// The pause before each pass of the scrubber.
@@ -365,7 +365,7 @@ pub const KEEPER_REQUESTS_MAX: usize = 64;
 
 // Recovery and repair.
 
-/// Damaged files that the message of a failed start names; `mechi dump` shows all.
+/// How many damaged files are listed in the error when a start fails; `mechi dump` shows all.
 pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
 
 /// After this many unreadable blocks in a row, a salvage assumes that it has reached the end of the generation.
@@ -398,8 +398,8 @@ pub const SLOW_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// member at this address. It is longer than [`PEER_DIAL_PAUSE_MAX`], so that each peer dials at least once.
 pub const INCOMING_PEER_WAIT: Duration = Duration::from_millis(400);
 
-/// For how long after a recovery the members call the addresses of the replaced cluster, to stop its members. Later the
-/// addresses may have been reassigned, so an old member is stopped only when it calls a new member.
+/// After a recovery, the new members keep calling the old cluster's addresses for this long, to stop any old member
+/// there. Later the addresses may have been reassigned, so an old member is stopped only when it calls a new member.
 pub const FENCE_CALLS_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The longest pause between two calls to an address of a replaced cluster.
@@ -408,7 +408,7 @@ pub const FENCE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Bytes of a peer's response to an HTTP request; a longer one is an error.
 pub const PEER_HTTP_BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of an unexpected response that a message quotes; the rest is dropped.
+/// How many bytes of an unexpected response are quoted in an error message; the rest is dropped.
 pub const QUOTED_BODY_BYTES_MAX: usize = 256;
 
 /// How long a request to join may take, from its connection to its answer; then the connection is closed.
@@ -422,19 +422,19 @@ pub const JOIN_TOKEN_SECONDS_MAX: i64 = 24 * 60 * 60;
 
 // Connections between members.
 
-/// Other members that one member knows, including those whose removal it has not learned of. Above that, callers that
-/// are not on its list of members are refused.
+/// The maximum number of peers that a member tracks. This includes peers whose removal it has not heard of yet. Above
+/// that, callers that are not on its list of members are refused.
 pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
 
 /// Messages that wait on one connection to another member; above that, the oldest append is dropped, since raft sends
 /// it again.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 4_096;
 
-/// Bytes that wait on the connection for heartbeats, votes and reads to one member; above that, the oldest is dropped.
+/// The queue size of a peer's urgent lane (heartbeats, votes and reads); above that, the oldest message is dropped.
 pub const PEER_URGENT_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes that wait on the connection for entries and batches to one member; above that, the oldest append is dropped,
-/// and a batch is refused, since its author sends it again. One message always fits.
+/// The queue size of a peer's bulk lane (entries and batches); above that, the oldest append is dropped, and a batch is
+/// refused, since its author sends it again. One message always fits.
 pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes that a message between members may have beyond its entries; a larger one is refused before it is decoded.
@@ -453,7 +453,7 @@ pub const PEER_SILENCE_MIN: Duration = Duration::from_secs(1);
 /// The election timeouts that are added to [`PEER_SILENCE_MIN`]. By default the sum is 5 s, as in etcd.
 pub const PEER_SILENCE_ELECTIONS: u32 = 4;
 
-/// The first pause before a member that could not be reached is dialled again; each is twice the one before.
+/// The initial pause before an unreachable member is dialled again. It doubles with each failure.
 pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The longest pause before a member is dialled again.
@@ -544,13 +544,13 @@ pub const LOAD_NAME_BYTES_MAX: usize = 256;
 /// Entries of each ranking in a report of the load; lighter ones are left out.
 pub const LOAD_ROWS_MAX: usize = 50;
 
-/// Prefixes that a log line about the quota names.
+/// How many prefixes are listed in a log line about the quota.
 pub const LOGGED_PREFIXES_MAX: usize = 5;
 
 /// The shortest time between two warnings that the quota is almost used up.
 pub const QUOTA_WARNING_PAUSE: Duration = Duration::from_secs(600);
 
-/// The least time between two log lines about writes that quota rules refuse.
+/// The least time between two log lines about writes refused by quota rules.
 pub const QUOTA_REFUSAL_LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// The time between two measurements of the quota rules' use, for the metrics.
