@@ -136,7 +136,7 @@ pub async fn run(options: &CellOptions) -> Result<Results> {
         bail!("{} was built without its failpoints", options.server);
     }
 
-    // Save the members' logs before returning an error of the load, since they help to explain it.
+    // Save the members' logs even if the load has failed, since they help to explain the failure.
     let load_result = run_load(options, &cluster, needs).await;
     tokio::task::block_in_place(|| cluster.stop_all())?;
     cluster.write_logs(&dir.join(LOGS))?;
@@ -204,7 +204,7 @@ fn start_helpers(cluster: &Cluster, needs: Needs, recorder: &Arc<Recorder>, seed
     Some(Task::spawn(nemesis::ballast::write_steadily(cluster.addresses(), recorder.clone(), seed)))
 }
 
-/// Waits until requests succeed again after healing, and until watchers get events if the workload tests watches.
+/// Waits until requests succeed again after healing. If the workload tests watches, also waits for new events.
 async fn wait_for_recovery(workload: Workload, seconds: u64, recorder: &Recorder) {
     let successes_wanted = recorder.successes() + workload.ok_per_second();
     let deliveries_before = recorder.watchers.deliveries();

@@ -75,7 +75,7 @@ impl Failure {
         matches!(self, Self::Definite(reason) if reason.contains(text))
     }
 
-    /// The kind of its completion in a history.
+    /// How a history records this failure.
     pub fn kind(&self) -> Kind {
         match self {
             Self::Definite(_) => Kind::Fail,
@@ -127,7 +127,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client of one member or of all. It connects with its first request.
+    /// Creates a client that talks to `pinned_member`, or to all members if that is `None`. It connects lazily.
     ///
     /// `thread` is its number in the histories, which no other client may have.
     pub fn new(
@@ -148,7 +148,7 @@ impl Client {
         })
     }
 
-    /// Sets another timeout for requests.
+    /// Overrides the request timeout.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }

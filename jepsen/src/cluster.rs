@@ -46,7 +46,7 @@ impl Program {
 /// What the members need for the planned faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Needs {
-    /// The library that disturbs fsyncs and the wall clock.
+    /// A preloaded library that disturbs fsyncs and the wall clock.
     pub shim: bool,
     /// A small disk for each member.
     pub small_disks: bool,

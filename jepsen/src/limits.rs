@@ -45,7 +45,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause between two tries to watch the store again.
 pub const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Findings that are kept; more are counted.
+/// The number of findings that are kept in memory. Further findings are only counted.
 pub const CONTROL_FINDINGS_MAX: usize = 200;
 
 /// Bytes of a value that a finding shows.

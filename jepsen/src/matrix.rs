@@ -1,4 +1,5 @@
-//! Many cells, one after the other: a campaign that can be resumed, and the few cells of one commit.
+//! Runs many cells (pairs of a workload and a nemesis) in sequence: either the whole matrix, as a resumable campaign,
+//! or a small sample for one commit.
 
 use crate::cell::{self, CellOptions};
 use crate::limits::CELLS_PER_COMMIT;
@@ -84,7 +85,7 @@ impl Summary {
 
 /// All cells that are possible with a server of this kind, except those with failpoints, which need another program.
 ///
-/// They come diagonal by diagonal, so the first ones already cover every workload and every nemesis.
+/// The matrix is traversed along its diagonals, so the first cells already cover every workload and every nemesis.
 pub fn all(kind: Kind) -> Vec<Cell> {
     let mut cells = Vec::new();
     for diagonal in 0..Workload::ALL.len() {
@@ -98,7 +99,7 @@ pub fn all(kind: Kind) -> Vec<Cell> {
     cells
 }
 
-/// The cells that a commit's hash chooses. No two have the same workload or the same nemesis.
+/// Picks a few random cells, with the commit hash as the seed. No two have the same workload or the same nemesis.
 pub fn of_commit(commit: &str, kind: Kind) -> Vec<Cell> {
     let mut rng = Rng::new(fnv1a(commit));
     let mut candidates = all(kind);

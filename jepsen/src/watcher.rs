@@ -35,7 +35,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a watcher does with its watch.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// When it ends the watch.
+    /// When to end the watch.
     pub until: Instant,
     /// The time between two progress requests, if it sends any.
     pub progress_interval: Option<Duration>,

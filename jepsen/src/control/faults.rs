@@ -38,7 +38,7 @@ pub(super) struct Targets<'a> {
     pub(super) plane: &'a Plane,
     pub(super) recorder: &'a Recorder,
     pub(super) trace: &'a Trace,
-    /// A client of the store without proxies.
+    /// An administrator's client of the store. It bypasses the proxies, so network faults do not affect it.
     pub(super) operator: &'a Client,
 }
 

@@ -3,7 +3,8 @@
 //! A run has a store of three members, two schedulers, two processes of controllers, two API servers, and simulated
 //! nodes. While users change objects through the API, the faults kill, pause and cut off these processes, and compact
 //! the store's history. A recorder follows every revision of the store, and audits it as it comes. After healing, the
-//! control plane must reach the desired state, and no acknowledged request may be lost.
+//! control plane must reach the desired state, and no acknowledged request may be lost. Labels such as S9 and L1 name
+//! the rules in `jepsen/README.md`.
 //!
 //! | part | files |
 //! | --- | --- |
@@ -55,7 +56,7 @@ use watchers::Watcher;
 
 const STORE_MEMBERS: usize = 3;
 
-/// The time before the first fault. A short run has less.
+/// The time before the first fault. Short runs use a shorter warm-up.
 const WARM_UP: Duration = Duration::from_secs(10);
 
 /// If this process waited for a CPU for at least this percentage of the time, the machine counts as overloaded, and
@@ -111,7 +112,7 @@ pub async fn run(options: &ControlOptions) -> Result<Outcome> {
     let cluster = cluster::start(&program, STORE_MEMBERS, needs, options.seed).await.context("start the store")?;
     let mut run = Run::start(options, &cluster, trace).await?;
 
-    // Save the members' logs before returning an error of the run, since they help to explain it.
+    // Save the members' logs even if the run has failed, since they help to explain the failure.
     let result = run.run().await;
     tokio::task::block_in_place(|| cluster.stop_all())?;
     cluster.write_logs(&store_logs)?;
@@ -260,7 +261,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lets the users and the tenant work until the faults are over and healed. Returns the time of the healing.
+    /// Lets the users and the tenant work until the faults are over and healed. Returns the instant at which healing
+    /// finished.
     async fn run_load(&mut self, api: &Api, users: &mut [User<'_>]) -> Result<Instant> {
         let trace = self.trace.clone();
         let is_healed = AtomicBool::new(false);

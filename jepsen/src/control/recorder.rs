@@ -74,7 +74,7 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// It returns only if the next revision has been compacted.
+    /// Runs forever, and fails only if the next revision has been compacted.
     pub(super) async fn follow(self: Arc<Self>, store: Etcd, trace: Arc<Trace>) -> Result<()> {
         loop {
             let Err(error) = self.watch_until_failure(&store, &trace).await;
@@ -193,7 +193,8 @@ impl State {
         self.history.see(&Batch { events, through });
     }
 
-    /// Passes events to the auditor, and reports its new findings with the changes of their revisions.
+    /// Passes events to the auditor, and reports its new findings. For each finding, it logs the events of the
+    /// offending revision.
     fn audit(&mut self, events: &[WatchEvent], through: Revision, trace: &Trace) {
         let old_count = self.auditor.findings().len();
         self.auditor.see(Batch { events: events.to_vec(), through });

@@ -1,5 +1,5 @@
-//! The tenant: a user who fills a namespace and deletes it, over and over. Each new namespace of that name must be
-//! empty.
+//! The tenant: a user who fills a namespace and deletes it, over and over. Each time the namespace is recreated, it
+//! must be empty.
 //!
 //! The content is a Secret, a ConfigMap that the Secret owns, and a custom resource. A create without a response may
 //! take effect much later, even in the next namespace. So the tenant labels each object whose creation was

@@ -102,7 +102,7 @@ impl<'a> User<'a> {
         }
     }
 
-    /// Describes the acknowledged requests whose effect the store lacks.
+    /// Describes the acknowledged requests that are not reflected in the store.
     pub(super) fn lost_requests(&self, cache: &Cache) -> Vec<String> {
         let find = |requested: &RequestedDeployment| {
             let stored = cache.get::<Deployment>(NAMESPACE, &requested.name)?;
@@ -137,8 +137,8 @@ impl<'a> User<'a> {
         let slot_count = DEPLOYMENTS_PER_USER_MAX + usize::from(self.number < URGENT_USERS_MAX);
         let slot = self.rng.below(slot_count as u64) as usize;
         // All pods must fit in the end, and an urgent one takes a whole node.
-        let most_replicas = if slot == URGENT_SLOT { self.node_count / NODES_PER_URGENT_POD } else { REPLICAS_MAX };
-        let replicas = self.rng.below(most_replicas + 1);
+        let replicas_max = if slot == URGENT_SLOT { self.node_count / NODES_PER_URGENT_POD } else { REPLICAS_MAX };
+        let replicas = self.rng.below(replicas_max + 1);
         // Chooses what happens to an existing Deployment: 12% of the rolls delete it, and the others change it.
         let roll = self.rng.below(100);
 
@@ -239,7 +239,8 @@ pub(super) async fn remove_obstacles(api: &Api, recorder: &Recorder) {
 }
 
 fn deployment(name: &str, replicas: u64, class: PodClass, strategy: &str) -> Value {
-    // Pods tolerate a failed node for five minutes by default, and no fault lasts long enough to evict them then.
+    // Pods tolerate a failed node for five minutes by default. No fault lasts that long, so use a shorter toleration to
+    // get evictions.
     let tolerations = [NOT_READY, UNREACHABLE]
         .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
     let resources = json!({"requests": {"cpu": class.cpu, "memory": "64Mi"}});

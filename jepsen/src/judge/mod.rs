@@ -115,11 +115,11 @@ fn leaderless_periods(requests: &History) -> Vec<Range<u64>> {
     periods
 }
 
-/// The verdicts on a run, while they are collected.
+/// Collects the verdicts on a run.
 struct Judgement<'a> {
     run: &'a StoredRun,
     results: Results,
-    /// Counts that go into the results file beside the verdicts.
+    /// Extra statistics for the results file.
     notes: Vec<(&'static str, Edn)>,
 }
 

@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-/// The options that the results repeat, so that the file can be read alone.
+/// The options that are copied into the results file, to make it self-contained.
 const REPEATED_OPTIONS: [&str; 7] = ["workload", "nemesis", "seed", "seconds", "server", "commit", "command"];
 
 /// Writes [`RESULTS`]: the verdicts, and the counts that show how much they cover.

@@ -35,7 +35,7 @@ pub(super) struct Entry {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct BatchId {
     pub(super) member: String,
-    /// The number of the member's start during which it proposed the batch.
+    /// The member's boot number when it proposed the batch. It increases with every restart.
     pub(super) boot: u64,
     pub(super) number: u64,
 }

@@ -33,7 +33,7 @@ pub struct StoppedMember<'a> {
     pub data_dir: PathBuf,
 }
 
-/// What the members' WALs show together.
+/// The result of merging the members' WALs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Merged {
     /// The changes of the committed entries.

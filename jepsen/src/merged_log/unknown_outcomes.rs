@@ -9,7 +9,7 @@ use mechi_checker::history::{History, Kind};
 use mechi_checker::revision::Logged;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Marks the operations of unknown outcome that left no trace in the log as failed, and returns their number.
+/// Marks an operation of unknown outcome as failed if it left no trace in the log. Returns how many were marked.
 ///
 /// Operations that appear in the log stay unknown, since the log does not tell when they took effect.
 pub fn settle_unknown_outcomes(history: &mut History, log: &[Logged]) -> u64 {

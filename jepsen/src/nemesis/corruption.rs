@@ -1,7 +1,7 @@
 //! Damaged and missing files of a stopped member.
 //!
-//! The member may repair itself, or refuse to start. It must not serve wrong data, which the checkers would find. A
-//! member that refuses gets back the files that it had when it stopped, so that the run can go on.
+//! The member may repair itself, or refuse to start. It must not serve wrong data, which the checkers would find. If it
+//! refuses to start, we restore its undamaged files, so that the run can go on.
 
 use super::context::Context;
 use super::damage::{Damage, used_bytes};

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// How long a new member may take to serve, on a busy machine.
 const JOINS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Starts a member with an empty directory, and then gives it its files back.
+/// Starts a member with an empty directory, and then restores its files.
 ///
 /// The member must not serve while its files are missing: it has forgotten its vote, so it could vote a second time in
 /// one term.

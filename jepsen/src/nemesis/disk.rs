@@ -156,7 +156,7 @@ fn delayed_fsyncs(cluster: &Cluster, members: &[usize]) -> Result<i64> {
     Ok(total)
 }
 
-/// Lets the next fsync of one member fail.
+/// Makes the next fsync of one member fail.
 ///
 /// After a failed fsync, the content of the disk is unknown (Rebello et al., ATC '20). So the member's process must
 /// end, and its next start must read the disk again. If sled made the call while it opened its database, the member

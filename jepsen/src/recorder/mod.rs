@@ -1,4 +1,4 @@
-//! Writes the histories of a run to files while it runs, with one clock for all.
+//! Writes the histories of a run to files while it runs. All timestamps come from one clock.
 //!
 //! In most workloads, an operation takes several requests: for example, a client reads a set and writes it back under a
 //! guard. So there are two histories, one of operations and one of requests. If a workload has only single requests,
@@ -89,7 +89,7 @@ pub struct Recorder {
     pub(crate) watchers: Watchers,
 }
 
-/// What the recorder keeps for [`RUN`].
+/// The facts that are written to [`RUN`] at the end.
 #[derive(Debug, Default)]
 struct Facts {
     effects: Vec<Effect>,

@@ -30,7 +30,7 @@ impl Candidates {
         for _ in 0..client.rng().below(4) {
             ownership::maybe_outsleep_lease(client, 1_000).await;
             // After a failure, return without resigning. Either another client leads now, or the outcome is unknown. In
-            // the second case, the history treats this client as a new process, which never was the leader.
+            // the second case, the history treats this client as a new process that has never been the leader.
             self.proclaim(client, &leadership).await?;
         }
 

@@ -113,7 +113,7 @@ async fn read_store(client: &mut Client) -> Result<i64> {
     Ok(revision(&response.header))
 }
 
-/// Reads the workload's data with its own operations, so that its own checker sees the final state, too.
+/// Reads the final state with the workload's own operations, so that the workload's checker sees it too.
 async fn read_as_workload(client: &mut Client, workload: Workload) -> Result<()> {
     match workload {
         Workload::Register => read_registers(client).await,

@@ -58,7 +58,7 @@ pub enum Workload {
     Kube,
     /// Leases that are renewed, used, revoked, or expire.
     Lease,
-    /// A lock with a lease around unguarded writes. Some updates may be lost.
+    /// Writes under a lease-based lock, without fencing. Some updates may be lost.
     Lock,
     /// Like `Lock`, but each write checks that the holder's key still exists.
     LockFenced,
@@ -231,14 +231,14 @@ impl Clients {
         Ok(())
     }
 
-    /// Creates a client of one member, or of all.
+    /// Creates a client that talks to `pinned_member`, or to all members if that is `None`.
     fn client(&self, thread: u64, pinned_member: Option<usize>) -> Result<Client> {
         Client::new(thread, &self.members, pinned_member, &self.recorder, self.seed(thread))
     }
 
     /// Derives the seed of one actor, such as a client or a watcher, from the run's seed.
     ///
-    /// With a generator for each actor, one more draw of one actor does not change the choices of the others.
+    /// Each actor has its own generator, so an extra random draw by one actor does not affect the others.
     fn seed(&self, actor: u64) -> u64 {
         Rng::new(self.options.seed ^ actor.wrapping_mul(0xd134_2543_de82_ef95)).next_u64()
     }

@@ -52,7 +52,7 @@ impl Registers {
 }
 
 impl State {
-    /// Returns the register in a slot for one more operation.
+    /// Returns the slot's register, and counts one operation on it. A used-up register is first replaced by a new one.
     fn use_slot(&mut self, position: usize) -> i64 {
         let slot = &mut self.slots[position];
         if slot.operations_left == 0 {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 pub(super) const KEY: &str = "set";
 
-/// The elements that a run adds in its planned time. Each write contains the whole set, so it has to stay small.
+/// The elements that a run adds in its planned time. Each write contains the whole set, so the set must stay small.
 const ELEMENTS: u128 = 600;
 
 pub(super) struct GrowingSet {

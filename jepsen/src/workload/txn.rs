@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 #[derive(Default)]
 pub(super) struct RandomRequests {
     values: Counter,
-    /// The highest revision of a successful compaction. The generator aims some reads at it.
+    /// The highest revision of a successful compaction. The generator uses it to read near the compaction boundary.
     compact_revision: AtomicI64,
 }
 

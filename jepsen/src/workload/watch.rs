@@ -1,4 +1,4 @@
-//! Writers, and watchers with random start revisions, ranges, filters and ends.
+//! Concurrent writers and watchers. Each watch has a random start revision, range, filter and duration.
 
 use super::compactor::Compactor;
 use super::requests::{delete, get, get_prefix, op_delete, op_get, op_put, put};
