@@ -1,8 +1,8 @@
 //! Runs all checkers that apply to a run.
 //!
-//! The kinds of operations in the history decide which checkers apply. The revision oracle, which replays the history
-//! in a model of the store, runs before the checkers of serializable reads, leases and watches, because they compare
-//! their evidence with its replay.
+//! The kinds of operations in the history decide which checkers apply. The revision oracle replays the history in a
+//! model of the store. It runs before the checkers of serializable reads, leases and watches, because they need that
+//! replay.
 
 use crate::history::store::Request;
 use crate::history::value::Value;
@@ -35,7 +35,7 @@ pub struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    /// Creates evidence of only a history, without time limits for watchers and leases.
+    /// Creates evidence from a history alone, without time limits for watchers and leases.
     pub fn new(history: &'a History) -> Self {
         Self {
             history,

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | X3 | While its lease lives, an owner is the only owner. |
 //! | X4 | An ownership that was requested after another one had begun has a higher token. |
-//! | X5 | No client observes an older leader than a client had observed before. |
+//! | X5 | Once a leader has been observed, no client observes an older one. |
 //! | X6 | A leader cannot proclaim after a later leader was observed. |
 //!
 //! After its lease has expired, an owner may still believe that it has the lock. Jepsen's analysis of etcd 3.4.3 shows
@@ -34,7 +34,7 @@ struct Ownership {
     lease_end_ns: u64,
 }
 
-/// Two ownerships of which the second began before the first had ended.
+/// Two overlapping ownerships: `second` began before `first` had ended.
 struct Overlap {
     first: Ownership,
     second: Ownership,
@@ -159,7 +159,7 @@ fn check_tokens_rise(name: &str, ownerships: &[Ownership]) -> Vec<Finding> {
     findings
 }
 
-/// A successful operation which shows that the owner of a token led an election.
+/// A successful operation that reveals the leader of an election, identified by its fencing token.
 struct Observation<'a> {
     pair: Pair<'a>,
     election: &'a str,

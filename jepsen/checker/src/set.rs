@@ -60,7 +60,7 @@ pub fn check(history: &History) -> Result<Verdict, Malformed> {
     Ok(Verdict::of(findings))
 }
 
-/// An element of a read must have an `add` that can have taken effect before the read ended.
+/// A read may contain an element only if its `add` started before the read ended, and was not refused.
 fn check_was_added(read: &Read<'_>, element: i64, add: Option<&Pair<'_>>) -> Option<Finding> {
     let id = read.pair.id();
     let Some(add) = add else {
@@ -97,7 +97,8 @@ fn first_proofs(adds: &BTreeMap<i64, Pair<'_>>, reads: &[Read<'_>]) -> BTreeMap<
     proofs
 }
 
-/// A read must contain all elements that were proven before it started. The finding names the lowest missing one.
+/// A read must contain all elements that were known to be in the set when it started. The finding names the lowest
+/// missing one.
 fn check_is_complete(read: &Read<'_>, proofs: &BTreeMap<i64, Proof>, all_reads: &[Read<'_>]) -> Option<Finding> {
     let (element, proof) = proofs
         .iter()

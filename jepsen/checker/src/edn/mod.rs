@@ -1,7 +1,7 @@
 //! Reads and writes the part of EDN that Jepsen's files use.
 //!
-//! The format is defined at github.com/edn-format/edn. This module refuses characters (`\a`), skips tags and discarded
-//! forms (`#_`), and keeps a number that is not an integer as a symbol.
+//! The format is defined at github.com/edn-format/edn. This module rejects character literals (`\a`), skips tags and
+//! discarded forms (`#_`), and keeps a number that is not an integer as a symbol.
 
 mod parser;
 

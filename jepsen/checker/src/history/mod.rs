@@ -11,7 +11,7 @@
 //! - A process has at most one open operation. Every invocation has one completion, of the same function.
 //! - A process does nothing after an unknown outcome, since that operation stays open forever. Its thread continues
 //!   under a new number.
-//! - Every line of the nemesis is `:info`.
+//! - Every line of the nemesis (the fault injector) is `:info`.
 
 pub mod codec;
 pub mod store;

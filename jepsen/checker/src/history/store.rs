@@ -37,8 +37,8 @@ pub enum Response {
 
 /// Implements the conversions between `Request` or `Response` and a line of a history.
 ///
-/// Each variant gets the name of its function. No other workload may use these names, since a reader tells the
-/// workloads apart by them.
+/// Each variant gets the name of its function. These names must be unique across workloads, since the parser uses them
+/// to choose the type of a line's value.
 macro_rules! impl_history_line {
     ($type:ty) => {
         impl_history_line!($type, Range "range", Put "put", DeleteRange "delete", Txn "kv-txn", Compaction "compact",

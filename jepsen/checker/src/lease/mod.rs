@@ -32,7 +32,7 @@ const ELECTION_SECONDS: i64 = 1;
 /// How late leases may end.
 #[derive(Clone, Debug)]
 pub struct Bounds {
-    /// The longest time from the end of the TTL until the expiry is in the log.
+    /// How long after the end of its TTL a lease may still be alive.
     pub late_ns: u64,
     /// The times with no leader or a new one. A new leader restarts all TTLs.
     pub leaderless_ns: Vec<Range<u64>>,
@@ -172,7 +172,7 @@ fn check_remaining_time(lease: &Lease) -> Option<Finding> {
     None
 }
 
-/// L7: an id is granted once while its lease lives, and is used only if it was granted.
+/// L7: the id of a live lease is not granted again, and only granted ids are used.
 fn check_grants(lease: &Lease) -> Vec<Finding> {
     let id = lease.id;
     let mut grants = lease.grants.clone();

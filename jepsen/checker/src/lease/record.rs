@@ -250,8 +250,8 @@ impl Leases {
 
     /// Adds the expiries that the replay shows: revisions that delete the keys of a lease, and that no client wrote.
     ///
-    /// Such a revision was written after the writers of all earlier revisions had started, and before the first
-    /// response that names it. The lease ended between those two times.
+    /// The lease ended at some point between two times: the latest start of any earlier revision's writer, and the
+    /// first response that names the expiry's revision or a later one.
     pub(super) fn add_expiries(&mut self, pairs: &[Pair<'_>], replay: &Replay) {
         let sightings = Sightings::from_pairs(pairs);
         let invoked_ns_by_op: BTreeMap<u64, u64> = pairs.iter().map(|pair| (pair.id(), pair.invoked_ns())).collect();

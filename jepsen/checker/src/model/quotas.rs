@@ -11,8 +11,8 @@ use mechi_proto::mvccpb::KeyValue;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The allowance that keeps small updates working in a full scope. An update may grow its key by this many bytes, as
-/// long as the scope exceeds its limit by at most this many bytes per key.
+/// The allowance that keeps small updates working in a full scope. An update counts as small if it adds at most this
+/// many bytes. Small updates may grow a scope to `limit + ALLOWANCE_BYTES * key count`.
 const ALLOWANCE_BYTES: i64 = 1_024;
 
 /// The newest version of each key that exists.
@@ -101,7 +101,8 @@ fn exceeds_bytes(rule: &QuotaRule, before: &LiveKeys, after: &LiveKeys) -> bool 
     for kv in after.values() {
         match before.get(&kv.key) {
             Some(old) if old.create_revision == kv.create_revision => {
-                // Only the value counts in an update, not the growth of its revision and version.
+                // Count only the change of the value. The new revision and version may take more bytes too, but that is
+                // ignored.
                 let bytes = encoded_bytes(&KeyValue { value: kv.value.clone(), ..old.clone() });
                 bytes_after += bytes;
                 has_only_small_updates &= bytes - encoded_bytes(old) <= ALLOWANCE_BYTES;

@@ -51,8 +51,8 @@ pub(super) fn read(keys: &Keys, request: &pb::RangeRequest, newest_revision: i64
     pb::RangeResponse { header, kvs, more, count }
 }
 
-/// Whether etcd applies the limit while it fetches. With a sort target but no sort order, it then sorts only the first
-/// keys.
+/// Whether etcd applies the limit while it fetches. If it does, a request with a sort target but no sort order gets
+/// only the fetched keys sorted, not the whole range.
 fn is_limited_before_sorting(request: &pb::RangeRequest) -> bool {
     let filters =
         [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];

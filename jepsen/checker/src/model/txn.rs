@@ -59,7 +59,7 @@ pub(super) fn holds(model: &Model, compare: &pb::Compare, revision: i64) -> bool
         return found.all(|kv| holds_for(kv, compare));
     }
 
-    // A missing key has 0 for all its numbers, but no value to compare.
+    // For a missing key, the revisions, version and lease count as 0, and any comparison of the value fails.
     compare.target != CompareTarget::Value as i32 && holds_for(&KeyValue::default(), compare)
 }
 

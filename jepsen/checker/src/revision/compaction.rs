@@ -48,7 +48,7 @@ pub(super) fn check(operations: &[Operation<'_>]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for access in &accesses {
         let broken = match access.op.kind {
-            Kind::Ok => [check_served_no_future(access), check_served_no_compacted(access, &compactions)],
+            Kind::Ok => [check_served_is_not_future(access), check_served_is_not_compacted(access, &compactions)],
             Kind::Fail => [check_refused_as_compacted(access, &compactions), check_refused_as_future(access, &newest)],
             Kind::Invoke | Kind::Info => continue,
         };
@@ -58,7 +58,7 @@ pub(super) fn check(operations: &[Operation<'_>]) -> Vec<Finding> {
 }
 
 /// A served revision is not newer than the revision of the response.
-fn check_served_no_future(access: &Access<'_>) -> Option<Finding> {
+fn check_served_is_not_future(access: &Access<'_>) -> Option<Finding> {
     let Access { op, revision, .. } = *access;
     if revision <= op.revision {
         return None;
@@ -72,7 +72,7 @@ fn check_served_no_future(access: &Access<'_>) -> Option<Finding> {
 }
 
 /// A served revision had not been compacted when the request started.
-fn check_served_no_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -> Option<Finding> {
+fn check_served_is_not_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -> Option<Finding> {
     let Access { op, revision, .. } = *access;
     // The member that serves a serializable read may not have applied the compaction yet.
     if revision <= 0 || op.request.is_serializable() {
@@ -91,7 +91,7 @@ fn check_served_no_compacted(access: &Access<'_>, compactions: &[Access<'_>]) ->
     Some(Finding::new("K6", text, [compaction.op.id, op.id]))
 }
 
-/// A refusal as compacted needs a compaction that had started before the refusal arrived.
+/// A "compacted" error is justified only by a compaction that started before the error arrived.
 fn check_refused_as_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -> Option<Finding> {
     let Access { op, revision, is_compaction } = *access;
     if !op.error.contains("has been compacted") {
@@ -116,7 +116,7 @@ fn check_refused_as_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -
     Some(Finding::new("K6", text, [op.id]))
 }
 
-/// A refusal as future is wrong if a response had named that revision before the request started.
+/// A "future revision" error is wrong if a response had named that revision before the request started.
 fn check_refused_as_future(access: &Access<'_>, newest: &NewestResponses<'_>) -> Option<Finding> {
     let Access { op, revision, .. } = *access;
     if !op.error.contains("future revision") || op.request.is_serializable() {

@@ -89,7 +89,7 @@ fn remove_inner_headers(txn: &mut pb::TxnResponse) {
     }
 }
 
-/// The smallest parts in which two forms differ.
+/// The smallest parts in which two EDN values differ.
 #[derive(Default)]
 struct Mismatches {
     texts: Vec<String>,

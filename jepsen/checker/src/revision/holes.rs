@@ -72,7 +72,7 @@ impl<'a> Holes<'a> {
 
         let mut pinned = BTreeSet::new();
         for seen in evidence.versions.values().flatten().filter(|seen| !seen.kv.value.is_empty()) {
-            if let [only_source] = unknown.that_put(&seen.kv.key, &seen.kv.value) {
+            if let [only_source] = unknown.with_put(&seen.kv.key, &seen.kv.value) {
                 pinned.insert(*only_source);
             }
         }
@@ -113,11 +113,11 @@ impl<'a> Holes<'a> {
         as_writers(revokes.into_iter().chain(writes)).collect()
     }
 
-    /// The possible writers of a hole whose changes the log shows. `model` has the state before it.
+    /// The possible writers of a hole, given its changes from the log. `model` has the state before the hole.
     pub(super) fn candidates_for(&self, logged: &Logged, model: &Model) -> Vec<Writer> {
         let mut positions: Vec<usize> = self.revokes_at(logged.revision).collect();
         if let Some((key, Some(kv))) = logged.changes.iter().find(|(_, kv)| kv.is_some()) {
-            positions.extend(self.unknown.that_put(key, &kv.value));
+            positions.extend(self.unknown.with_put(key, &kv.value));
         }
         positions.extend(&self.unknown.not_identified_by_value);
 
@@ -150,7 +150,7 @@ impl<'a> Holes<'a> {
         if let Some(SeenVersion { kv, .. }) = self.evidence.versions_at(revision).first() {
             // A keys-only read returns empty values, so an empty value does not rule out any write.
             let others = if kv.value.is_empty() { &unknown.all } else { &unknown.not_identified_by_value };
-            let mut writes = [unknown.that_put(&kv.key, &kv.value), others].concat();
+            let mut writes = [unknown.with_put(&kv.key, &kv.value), others].concat();
             writes.sort_unstable();
             writes.dedup();
             return writes;
@@ -183,7 +183,7 @@ fn as_writers(positions: impl IntoIterator<Item = usize>) -> impl Iterator<Item 
     positions.into_iter().map(|position| Writer::Operation { position })
 }
 
-/// Whether an operation can change one of `keys`. Any delete is assumed to.
+/// Whether an operation can change one of `keys`. To be safe, we assume that any delete can.
 fn may_change(op: &Operation<'_>, keys: &[Bytes]) -> bool {
     op.mutations().iter().any(|mutation| match mutation {
         Mutation::Put(put) => keys.contains(&put.key),
@@ -229,7 +229,7 @@ impl<'a> UnknownWrites<'a> {
         }
     }
 
-    fn that_put(&self, key: &[u8], value: &[u8]) -> &[usize] {
+    fn with_put(&self, key: &[u8], value: &[u8]) -> &[usize] {
         self.by_put.get(key).and_then(|by_value| by_value.get(value)).map_or(&[], Vec::as_slice)
     }
 }

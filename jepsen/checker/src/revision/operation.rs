@@ -56,7 +56,8 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Whether the operation succeeded, with a revision that was the newest one at some time while it ran.
+    /// Whether the operation succeeded and returned an up-to-date revision: one that was the store's newest at some
+    /// point during the operation.
     ///
     /// This excludes serializable reads, keep-alives and time-to-live requests. They return the local revision of the
     /// member that was asked, which may lag.

@@ -210,8 +210,8 @@ impl<'a> Oracle<'a> {
         self.model.respond(op.request).expect("the response to a write does not depend on a clock")
     }
 
-    /// Compares an operation's response with the model's. The finding also names the writers of the versions in which
-    /// they differ.
+    /// Compares an operation's response with the model's. The finding also names the operations that wrote the
+    /// mismatching versions.
     fn compare(&self, op: &Operation<'_>, expected: &Result<Response, model::Error>) -> Option<Finding> {
         let actual = op.response.expect("only successful operations are compared");
         let Difference { text, revisions } = match expected {

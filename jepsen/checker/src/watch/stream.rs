@@ -33,7 +33,7 @@ struct StreamChecker<'a> {
     position: Option<i64>,
     newest_event_revision: i64,
     newest_header_revision: i64,
-    /// The highest revision of a progress notification. All later events must have a higher revision.
+    /// The highest revision that a progress notification has reported. All later events must have a higher revision.
     newest_progress_revision: i64,
     /// The revision whose last fragment has not arrived yet.
     partial: Option<PartialRevision>,
@@ -290,7 +290,7 @@ impl<'a> StreamChecker<'a> {
             return;
         }
 
-        // A compaction at the event's revision or later removes the previous version.
+        // The previous version may be missing if the store was compacted at or after the event's revision.
         let may_be_compacted = self.truth.compactions_started_by(at_ns).any(|revision| revision >= change.revision);
         if actual.is_some() || !may_be_compacted {
             let text = format!("{} shows {actual:?} as the version before, wanted {expected:?}", describe(event));
@@ -397,7 +397,7 @@ impl<'a> StreamChecker<'a> {
         self.check_was_not_late(healed_ns, due_ns);
     }
 
-    /// W13: every change from before `healed_ns` must have arrived. So must a change that is not in `first_seen_ns`.
+    /// W13: every change from before `healed_ns` must have arrived. A change whose time is unknown is required too.
     fn check_caught_up(&mut self, healed_ns: u64, due_ns: u64) {
         let truth = self.truth;
         let position = self.position.unwrap_or(0);
