@@ -6,20 +6,21 @@
 //!
 //! A seed repeats its run byte for byte. Every random draw comes from a generator that derives from the seed, so a draw
 //! that is added, removed or reordered changes the runs. The seeds that `tests/mutants` lists for its known bugs may
-//! then no longer find them. Times and delays without a unit in their name are microseconds of simulated time.
+//! then no longer reproduce these bugs. Times and delays without a unit in their name are microseconds of simulated
+//! time.
 //!
 //! Each module imports only those below it in this table:
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `tools` | runs many seeds; shrinks and draws a failed run |
+//! | `tools` | runs many seeds; shrinks and visualizes a failed run |
 //! | `runner`, `phases` | a run from its first fault to its last check, with the rules of liveness |
 //! | `report`, `final_checks` | the result of a run; the rules that need its whole history |
 //! | `world` | the event loop, which connects members, clients and faults |
 //! | `process` | one running member: the production core, with steps in place of threads |
 //! | `hardware` | disks, network and clocks |
 //! | `invariants` | the rules of raft and of the WAL |
-//! | `recording` | the hash of a run, and the data for its drawing |
+//! | `recording` | the hash of a run, and the data for its visualization |
 //! | `clients` | the requests of clients, and watchers |
 //! | `config` | the options that a seed draws, and the parts of a run that are left out |
 //! | `model`, `peer_message`, `violation` | the reference store, and plain data |

@@ -1,4 +1,4 @@
-//! `cargo sim --seed N`: runs the simulator, repeats a failure, shrinks it and draws it.
+//! `cargo sim --seed N`: runs the simulator, repeats a failure, shrinks it and visualizes it.
 
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;

@@ -10,7 +10,7 @@ use mechi_proto::mechipb::command::Request;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The prefix of the failure of a run that had too few operations or faults to prove anything.
+/// A failure message starts with this if the run had too few operations or faults to prove anything.
 pub(crate) const TOO_QUIET: &str = "statistics";
 
 /// The result of a run.
@@ -26,7 +26,7 @@ pub struct Report {
     pub last_events: Vec<String>,
     /// The faults that began, in order.
     pub faults: Vec<Fault>,
-    /// The data for a drawing, if one was requested.
+    /// The data for visualizing the run, if it was traced.
     pub trace: Option<Box<Trace>>,
 }
 

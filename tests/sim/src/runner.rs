@@ -1,4 +1,4 @@
-//! Runs one seed, and turns its end into a report.
+//! Runs one seed, and reports the result.
 
 use crate::config::options::Options;
 use crate::config::plan::Plan;

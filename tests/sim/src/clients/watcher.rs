@@ -1,4 +1,4 @@
-//! A client that watches a range during the whole run, at one member after the other, and records what it receives.
+//! A client that watches a range during the whole run, and records what it receives. It moves between members.
 
 use super::workload::numbered_key;
 use crate::violation::Checked;
@@ -56,7 +56,8 @@ impl Watcher {
 
     /// Opens a new stream, and returns its first request.
     ///
-    /// The watch resumes after the last event or after the last progress notification. Real clients do either.
+    /// The watch resumes after the last event or after the last progress notification. Both behaviours occur in real
+    /// clients.
     pub(crate) fn connect(&mut self, stream: u64, member: u64, resumes_after_event: bool) -> pb::WatchRequest {
         self.session += 1;
         self.connection = Some(Connection { stream, member });

@@ -23,13 +23,13 @@ pub(crate) enum FaultKind {
     Holes,
     /// Links have high losses and delays.
     BadLinks,
-    /// Messages to a member keep their order, but are delayed for longer than the retry interval of a read.
+    /// Messages to a member keep their order, but arrive so late that it retries its read index requests.
     Late,
     /// A member is cut off until it needs a snapshot.
     Lag,
     /// The leader transfers leadership.
     Transfer,
-    /// A leader is cut off at the moment when it ends a lease.
+    /// A leader is cut off just as it proposes the expiry of a lease.
     Ambush,
     /// A clock runs at another rate.
     Clock,
@@ -123,7 +123,7 @@ impl FaultKind {
         )
     }
 
-    /// Whether the fault may leave a process down until it ends.
+    /// Whether the fault may leave a process down for as long as the fault lasts.
     pub(crate) fn ends_processes(self) -> bool {
         matches!(
             self,

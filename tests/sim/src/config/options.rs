@@ -10,7 +10,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-/// Free bytes that a write to the database needs beside its records.
+/// The free space that a database write needs in addition to the size of its records.
 pub(crate) const STORE_SPARE_BYTES: u64 = 4 << 10;
 
 /// The names of the faults that are active throughout a run, instead of being injected and healed.
@@ -62,8 +62,8 @@ pub struct Options {
     pub flush_bytes: u64,
     /// Bytes of records that a member may keep in memory.
     pub resident_bytes: u64,
-    /// Whether to simulate a busy CPU, on which clients write more between two keeper steps than one slice of the
-    /// keeper's work can handle.
+    /// Whether to simulate a busy CPU. The keeper then runs rarely and does little in each step, so writes can outpace
+    /// it.
     pub is_cpu_busy: bool,
     /// The period during which the keeper of member 1 gets no CPU, in election timeouts since the start.
     pub starvation_period: Range<u64>,
@@ -110,9 +110,9 @@ pub struct Options {
     pub has_kubernetes_features: bool,
     /// Whether each start of a member draws its own limits, as in a rolling change of flags.
     pub varies_flags: bool,
-    /// The member that avoids leadership.
+    /// The member that is configured to hand leadership over whenever it can, if any.
     pub avoider: Option<u64>,
-    /// The percentage of enabled classes of faults.
+    /// The chance, in percent, that each kind of fault is enabled in this run.
     pub enabled_faults_percent: u64,
     /// The weight of each kind of fault, in the order of `FaultKind::ALL`; 0 if its class is disabled.
     pub fault_weights: Vec<u64>,
@@ -239,7 +239,7 @@ impl Options {
         }
     }
 
-    /// The room that a small disk keeps for the first WAL segment of a start.
+    /// The space to reserve on a small disk for the WAL segment that a member creates when it starts.
     ///
     /// The server needs no such reserve, because its first segment is smaller than the database's spare bytes. Here
     /// every segment has the full size.
@@ -247,14 +247,15 @@ impl Options {
         if self.disk_size_factors.is_empty() { 0 } else { self.segment_bytes }
     }
 
-    /// The size of a member's disk, if it has one.
+    /// The size of a member's disk, or `None` if it is unlimited.
     pub(crate) fn disk_bytes(&self, member: u64) -> Option<u64> {
         let factor = self.disk_size_factors.get(member as usize - 1)?;
         let Policy { upkeep_bytes, ballast_bytes: (_, ballast), .. } = self.keeper_policy();
         Some(3 * self.segment_bytes + ballast + (1 + factor) * upkeep_bytes)
     }
 
-    /// The time between two readings of a keeper's clock. On a busy CPU, its slices shrink to one key.
+    /// The time between two readings of a keeper's clock. On a busy CPU, this is so long that the keeper handles only
+    /// one key at a time.
     pub(crate) fn keeper_clock_step(&self) -> Duration {
         Duration::from_micros(if self.is_cpu_busy { 600 } else { 5 })
     }

@@ -35,7 +35,7 @@ impl Plan {
         FaultKind::ALL.iter().map(|kind| kind.name()).collect()
     }
 
-    /// Returns the proper spelling of a class of faults, whose `name` may be in any case.
+    /// Looks up a class of faults case-insensitively, and returns its canonical name.
     ///
     /// # Errors
     ///

@@ -125,7 +125,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies a membership change. It must be valid, a client must have requested it, and that client must have seen
+    /// Applies a membership change. It must be valid, a client must have requested it, and the client must have seen
     /// either a success at this index or no result.
     fn apply_membership_change(&mut self, world: &World, index: Index, change: &ConfChange) -> Checked {
         let after = self.conf.after(&change.steps);

@@ -77,7 +77,7 @@ impl Sector {
     }
 }
 
-/// Damages one more sector beside the `existing` ones. Returns `None` if it finds no suitable sector.
+/// Damages a sector that is not among the `existing` damaged ones. Returns `None` if it finds no suitable sector.
 pub(crate) fn inflict(
     disk: &SimDisk,
     kind: DamageKind,
@@ -112,8 +112,8 @@ pub(crate) fn inflict(
     None
 }
 
-/// Picks a sector of a batch that a later, intact header or the file `vouched` records as durable. Damage to any other
-/// batch looks like an interrupted write.
+/// Picks a sector of a batch that is provably durable, according to a later batch header or the file `vouched`. Damage
+/// to any other batch looks like an interrupted write.
 fn pick_wal_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
     let ids = inspect::segments(disk, WAL_DIR).ok()?;
     let segments: Vec<SeenSegment> = ids.iter().filter_map(|id| inspect::read(disk, WAL_DIR, *id).ok()).collect();

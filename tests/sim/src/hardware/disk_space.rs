@@ -1,4 +1,5 @@
-//! The space on a machine's disk, which the member's files, its database, its ballast and another program share.
+//! Tracks the space on a machine's disk. It is shared by the member's files, its database, its ballast and, during a
+//! disk-full fault, another program.
 
 use crate::tested_core::disk::sim::SimDisk;
 use crate::tested_core::store::in_memory::MemStore;

@@ -81,7 +81,7 @@ impl Machine {
         }
     }
 
-    /// Applies a kill of the process, which damages only the database.
+    /// Simulates a kill of the process, which damages only the database.
     pub(crate) fn kill(&mut self, loss: StoreLoss, rng: &mut Rng) {
         let Some(store) = self.store.take().map(|store| store.crashed()) else { return };
         self.is_store_tampered |= loss != StoreLoss::Unsealed;
@@ -102,13 +102,13 @@ impl Machine {
         };
     }
 
-    /// Applies an exit after a disk error. The last writes may or may not have reached the disk.
+    /// Simulates an exit after a disk error. The last writes may or may not have reached the disk.
     pub(crate) fn abort(&mut self, rng: &mut Rng) {
         self.kill(StoreLoss::Unsealed, rng);
         self.may_lose_unsynced = true;
     }
 
-    /// Applies a power cut: each change that was not synced is lost, torn or kept.
+    /// Simulates a power cut: each change that was not synced is lost, torn or kept.
     pub(crate) fn power_cut(&mut self, loss: StoreLoss, rng: &mut Rng) {
         self.kill(loss, rng);
         self.may_lose_unsynced = true;

@@ -63,7 +63,7 @@ pub(crate) struct Leader<'a> {
     pub(crate) member: u64,
     pub(crate) term: Term,
     pub(crate) log: &'a LogImage,
-    /// The configuration by which the member counts votes, as of its `applied` index.
+    /// The configuration that the member uses for quorums, as of its `applied` index.
     pub(crate) conf: &'a Configuration,
     pub(crate) applied: Index,
 }

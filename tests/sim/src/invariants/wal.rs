@@ -133,7 +133,7 @@ impl LogImage {
         (last_index, self.term(last_index), self.hard_state.term, self.hard_state.vote)
     }
 
-    /// Replaces the log by a snapshot's entries, unless it already holds the last of them.
+    /// Replaces the log with the entries that a snapshot covers, unless the log already has the snapshot's last entry.
     fn install_snapshot(&mut self, terms: &[Term]) {
         let snapshot_term = terms.last().copied().unwrap_or(0);
         if self.term(terms.len() as Index) != snapshot_term {

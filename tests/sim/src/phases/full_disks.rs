@@ -1,8 +1,8 @@
 //! Decides whether a cluster recovers from full disks (V10).
 //!
-//! The cluster must refuse growth in time, still serve reads, and accept a delete and a compaction. Every member must
-//! then accept puts again, without further intervention. This must work even if another program has taken the remaining
-//! space on all disks, or if a member was killed.
+//! The cluster must refuse new data before its disks are completely full, still serve reads, and accept a delete and a
+//! compaction. Every member must then accept puts again, without further intervention. This must work even if another
+//! program has taken the remaining space on all disks, or if a member was killed.
 
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
 use crate::tested_core::outcome::Error;
@@ -87,7 +87,7 @@ fn delete_and_compact(world: &mut World) -> Checked {
     retry_until_ok(world, None, compact)
 }
 
-/// A put of a key that only the operation `op` writes.
+/// Builds a put whose key is unique to the operation `op`.
 fn put(op: u64, value: Vec<u8>) -> ClientRequest {
     let put = pb::PutRequest { key: format!("f{op}").into(), value: value.into(), ..Default::default() };
     ClientRequest::Write(Request::Put(put))

@@ -55,7 +55,7 @@ pub(super) fn wait_for_pending_requests(world: &mut World) -> Checked {
     world.run_for(REQUEST_ELECTION_TIMEOUTS_MAX * world.options.election_us())
 }
 
-/// V2: every member serves a write. A write that a quota rule refuses has gone through the log, and counts as served.
+/// V2: every member serves a write. A quota error counts as served, since that write has also gone through the log.
 pub(super) fn check_every_member_serves(world: &mut World) -> Checked {
     let mut puts = Vec::new();
     for member in world.member_ids() {

@@ -20,7 +20,7 @@ const OPERATIONS_MIN: u64 = 1_000;
 /// The smallest percentage of successful operations.
 const OK_PERCENT_MIN: u64 = 60;
 
-/// The load may last this many election timeouts for each fault that the options ask for.
+/// The time limit of the load phase, in election timeouts per planned fault.
 const ELECTION_TIMEOUTS_PER_FAULT_MAX: u64 = 8;
 
 /// The load may last this many times longer on small disks, where members slow writes down on purpose.
@@ -75,8 +75,8 @@ fn needs_more_load(world: &World) -> bool {
         || (world.plan.omits_nothing() && is_success_rate_low_from_downtime(world))
 }
 
-/// Whether the success rate is too low, but would suffice without the requests that were refused by stopped members or
-/// for lack of space. More load can then still raise the rate.
+/// Whether the success rate is too low only because members were stopped or out of space. In that case, more load can
+/// still raise it.
 fn is_success_rate_low_from_downtime(world: &World) -> bool {
     let Stats { ok, operations, .. } = Stats::collect(world);
     let outcomes = world.operations.iter().filter_map(|operation| operation.outcome.as_ref());

@@ -1,7 +1,7 @@
 //! The driver of a process: feeds the messages of peers to the core, and routes the core's effects.
 //!
-//! It checks that a write ends with its hard state (R9), that a removed member does not lead (R11), and that no member
-//! finds that its leader lacks a committed entry (R12).
+//! It also checks three rules. The hard state is the last record of a WAL write (R9). A removed member does not lead
+//! (R11). No member reports a leader that lacks a committed entry (R12).
 
 use super::wal::WalRequest;
 use super::{Output, Process};

@@ -20,7 +20,7 @@ use crate::violation::{Checked, context};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-/// How many revisions the index may grow by while flushes and pauses delay a sweep.
+/// How many revisions the key index may gain while flushes and pauses delay a sweep.
 const SWEEP_SLACK: u64 = 200;
 
 /// The facts that a process remembers between two calls of its keeper.
@@ -34,7 +34,7 @@ pub(super) struct KeeperHistory {
     full_until_ms: u64,
     /// The applied index at the last step.
     applied: Index,
-    /// The number of revisions in the index after the first step of the sweep in progress.
+    /// The number of revisions in the key index after the current sweep's first step.
     baseline_revisions: Option<u64>,
 }
 
@@ -46,8 +46,8 @@ impl Process {
         let has_new_writes = self.keeper_history.applied != self.state.applied_index;
         self.keeper_history.applied = self.state.applied_index;
 
-        // If the keeper has had no CPU for a long time, the index has grown through no fault of the sweep. Reset the
-        // baseline.
+        // If the keeper has had no CPU for a long time, the key index has grown through no fault of the sweep. Reset
+        // the baseline.
         let starvation_threshold = Duration::from_micros(4 * self.options.election_us());
         if Duration::from_millis(now.0) > self.keeper_history.time + starvation_threshold {
             self.keeper_history.baseline_revisions = None;
@@ -58,8 +58,8 @@ impl Process {
         if was_snapshot_overdue && has_new_writes && step.yields {
             return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
         }
-        let rests = !step.has_more && step.pause.is_none() && !step.is_stuck;
-        if rests && self.is_peer_waiting_for_snapshot() {
+        let is_idle = !step.has_more && step.pause.is_none() && !step.is_stuck;
+        if is_idle && self.is_peer_waiting_for_snapshot() {
             return Err(format!("V5: the keeper of {id} rests while a peer waits for a snapshot"));
         }
         self.check_sweep(&step)?;
@@ -77,7 +77,7 @@ impl Process {
         self.keeper_history.needed_by_peer > self.keeper.snapshot_index()
     }
 
-    /// V6: during an unfinished sweep, the index grows by at most [`SWEEP_SLACK`] revisions.
+    /// V6: during an unfinished sweep, the key index grows by at most [`SWEEP_SLACK`] revisions.
     fn check_sweep(&mut self, step: &Step) -> Checked {
         let revisions = self.state.mvcc.tally().records;
         let is_swept = step.is_swept || self.state.mvcc.unreclaimed_bytes() == 0;
@@ -110,8 +110,8 @@ impl Process {
         })
     }
 
-    /// Returns the index of a snapshot that includes the entry `barrier`, which the repair of another member needs. If
-    /// there is no such snapshot yet, asks the keeper for one and returns `None`.
+    /// Finds a snapshot from which another member can be repaired, and returns its index. It must include the entry at
+    /// `barrier`. If there is no such snapshot yet, asks the keeper for one and returns `None`.
     pub(crate) fn snapshot_for_repair(&mut self, barrier: Index) -> Checked<Option<Index>> {
         let index = repair::covering(self.keeper.snapshots(), barrier).map(Manifest::index);
         if index.is_none() {
@@ -177,7 +177,7 @@ impl Process {
         self.keeper.is_short()
     }
 
-    /// Names work that the keeper has not finished.
+    /// Describes the keeper's unfinished work, if there is any.
     pub(crate) fn keeper_backlog(&self) -> Option<&'static str> {
         let mvcc = &self.state.mvcc;
         if mvcc.flushed() < mvcc.revision() {

@@ -1,8 +1,9 @@
 //! One member's process: the production core, with steps in place of the server's threads.
 //!
 //! The server runs the driver, the WAL, apply, the watches and the keeper concurrently. Here each of them is a queue
-//! and a step function, and the world decides when a step runs. A step never calls the world: it returns [`Output`]s,
-//! which the world checks and carries out. In this folder, a `now` of the type `MonoMillis` is the process's own clock.
+//! and a step function, and the event loop (the *world*) decides when a step runs. A step never calls the world: it
+//! returns [`Output`]s, which the world checks and carries out. In this folder, a `now` of the type `MonoMillis` is the
+//! process's own clock.
 
 mod wal;
 mod keeper_host;

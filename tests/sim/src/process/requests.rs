@@ -1,6 +1,7 @@
 //! Serves the requests of clients, as the server's gRPC layer does.
 //!
-//! A write is proposed, and apply answers it. A read or a keep-alive waits here until the core answers it.
+//! A write is proposed to raft, and answered when it is applied. A read or a keep-alive waits here until the core
+//! answers it.
 
 use super::{Output, Process};
 use crate::clients::operation::{ClientRequest, Outcome};

@@ -12,7 +12,7 @@ use crate::tested_core::wal::Error;
 use crate::tested_core::wal::record::Record;
 use crate::violation::{Checked, context};
 
-/// The work of the WAL that is not durable yet.
+/// The WAL writes that are queued or not yet durable.
 #[derive(Default)]
 pub(super) struct WalStage {
     pub(super) queue: Vec<WalRequest>,

@@ -1,11 +1,11 @@
-//! Collects the data for the drawing of a run: processes, roles, faults, messages and operations of clients.
+//! Collects the data for visualizing a run: processes, roles, faults, messages and operations of clients.
 
 use crate::clients::operation::Operation;
 use crate::peer_message::{PeerMessage, peek};
 use crate::tested_core::apply::state::State;
 use crate::tested_core::effect::{Role, RoleKind};
 
-/// The data for the drawing of a run. All times are in microseconds.
+/// The data for visualizing a run. All times are in microseconds.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
     pub(crate) lives: Vec<Life>,

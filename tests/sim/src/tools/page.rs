@@ -1,5 +1,4 @@
-//! Draws a run as one HTML page without external files: members over time, messages, findings, and operations of
-//! clients.
+//! Renders a run as a self-contained HTML page: members over time, messages, findings, and operations of clients.
 
 use crate::clients::operation::{Operation, Outcome};
 use crate::config::plan::Plan;
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 const TEMPLATE: &str = include_str!("page.html");
 const PLACEHOLDER: &str = "\"the run\"";
 
-/// The largest number of drawn messages; above it, some of those far from the failure are left out.
+/// The number of messages to show. If there are more, those far from the failure are sampled.
 const MESSAGES_MAX: usize = 9_000;
 
 /// Messages within this many election timeouts before the failure are all drawn.
@@ -20,7 +19,7 @@ const CLOSE_UP_ELECTION_TIMEOUTS: u64 = 4;
 /// The page shows this many characters of a request or an outcome.
 const TEXT_CHARS_MAX: usize = 240;
 
-/// Draws a run, with the `command` that repeats it. Returns `None` if the run was not traced.
+/// Renders a run, with the `command` that repeats it. Returns `None` if the run was not traced.
 pub fn page(report: &Report, plan: &Plan, command: &str) -> Option<String> {
     let trace = report.trace.as_ref()?;
     let data = script_data(report, trace, plan, command).to_string();

@@ -15,7 +15,7 @@ pub const RUNS_MAX: u64 = 400;
 /// The smallest number of operations that are left out at once; removing them one by one would take too many runs.
 const OPERATIONS_CHUNK_MIN: usize = 4;
 
-/// A bisection stops when the remaining interval is about 1/`TIME_PRECISION` of its upper end.
+/// A bisection stops when its interval has shrunk to about `high / TIME_PRECISION`.
 const TIME_PRECISION: u64 = 64;
 
 /// A shrunk run.

@@ -135,8 +135,8 @@ impl World {
         }
     }
 
-    /// The pause between two requests of a client. It spreads the operations over the faults, which are about two
-    /// election timeouts apart.
+    /// The pause between two requests of a client. It is chosen to spread the operations over the whole period of
+    /// faults. Faults are about two election timeouts apart.
     fn think_time(&self) -> DelayRange {
         let faults_duration = self.options.faults * self.options.election_us() * 2;
         let max = faults_duration * self.options.clients / self.options.operations;

@@ -59,7 +59,8 @@ impl World {
 
     pub(super) fn on_synced(&mut self, member: u64) -> Checked {
         // Mark the appends as durable in the model, whether or not the real WAL syncs. If the WAL skips its fsync, the
-        // next power cut then exposes the difference. The exception is an fsync that a fault is about to fail.
+        // next power cut then exposes the difference. The exception is an fsync that is about to fail because of a
+        // fault.
         let machine = &mut self.node_mut(member).machine;
         if machine.sync_fault.is_none() {
             machine.wal_model.on_sync();

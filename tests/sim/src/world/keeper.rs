@@ -6,7 +6,7 @@ use crate::process::Process;
 use crate::tested_core::keeper::Step;
 use crate::violation::Checked;
 
-/// The bound on a member's files is a fixed amount plus this multiple of the peak size of the live data.
+/// A member's files may take up to `disk_fixed_bytes + LIVE_MULTIPLE * peak live bytes`.
 const LIVE_MULTIPLE: u64 = 7;
 
 /// The member whose keeper gets no CPU for a while in some runs.

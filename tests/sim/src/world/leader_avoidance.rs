@@ -16,7 +16,7 @@ pub(super) struct Observation {
     at: u64,
     /// The avoiding member's last log index. A voter that has reached it by the next check is a possible successor.
     last_index: Index,
-    /// Since when the member has been leading although a successor was available at every check.
+    /// The start of the period during which the member has led even though a successor was available.
     could_hand_over_since: Option<u64>,
 }
 

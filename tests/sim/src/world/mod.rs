@@ -66,7 +66,7 @@ pub(crate) struct World {
     /// The running repairs, by damaged member.
     repairs: BTreeMap<u64, repair::Repair>,
     pub(crate) faults: FaultSchedule,
-    /// Whether the next process that learns of a committed membership change crashes before it applies the change.
+    /// Whether to crash the next process that is about to apply a membership change.
     crashes_on_next_change: bool,
 
     pub(crate) workload: Workload,

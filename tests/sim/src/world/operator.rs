@@ -1,4 +1,4 @@
-//! Runs the operator, who changes the membership now and then.
+//! Simulates a human operator, who changes the membership now and then.
 //!
 //! During some changes, a process crashes after it has learned of the commit, and before it applies the change.
 

@@ -39,7 +39,7 @@ impl World {
             return Ok(());
         }
 
-        // Ids count from 1. Go round them from the next member on, stopping short of `member` itself.
+        // Pick any member except `member` itself. Ids start at 1, and wrap around.
         let skipped = self.rngs.scheduler.below(members - 1);
         let donor = (member + skipped) % members + 1;
         // Use the delete of an unused key as the barrier. Like the server's barrier, it changes nothing, and the model

@@ -75,7 +75,7 @@ impl World {
         }
 
         match fetch.copy_next_file(source, &machine.disk) {
-            // A full disk only cancels the transfer. The keeper removes its files as garbage.
+            // A full disk only cancels the transfer. The keeper later removes the fetched files as garbage.
             Err(error) if disk::is_full(&error) => Ok(Progress::Failed),
             result => result.map_err(io_context("fetch a snapshot")),
         }

@@ -9,7 +9,7 @@ use crate::world::event::Event;
 use crate::world::{Exit, World};
 
 impl World {
-    /// Draws the next fault, begins it unless it is left out, and schedules the draw after it.
+    /// Draws the next fault, begins it unless the plan omits it, and schedules the next draw.
     pub(in crate::world) fn draw_fault(&mut self) -> Checked {
         if self.faults.has_enough() || self.plan.is_over(self.now) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Faults of disks: slow and failing fsyncs, lack of space, and damage to stored data.
 //!
-//! A member must find damage, or be unaffected by it. It starts with everything that it promised, or it refuses to
-//! start and is repaired from another member. The end of the fault undoes remaining damage, as a mirrored disk would,
-//! so no member has to recover data that only its own disk held.
+//! A member must either detect damage or be unaffected by it. Either it starts with all the data that it has
+//! acknowledged, or it refuses to start and is repaired from another member. The end of the fault undoes remaining
+//! damage, as a mirrored disk would, so no member has to recover data that only its own disk held.
 
 use super::schedule::Injection;
 use crate::config::options::DelayRange;

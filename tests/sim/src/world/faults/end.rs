@@ -37,8 +37,8 @@ impl World {
             trace.fault_ended(self.now, fault);
         }
 
-        // A lag ends with the member's WAL far behind, so it is a chance to test recovery from a database that is ahead
-        // of the WAL. In half of the lags, kill the member and give it a copy of a peer's database.
+        // After a `Lag` fault, the member's WAL is far behind, which is a chance to test recovery from a database that
+        // is ahead of the WAL. In half of these cases, kill the member and give it a copy of a peer's database.
         if kind == FaultKind::Lag && fault.is_multiple_of(2) {
             self.stop_by_fault(target, fault, Exit::Kill(StoreLoss::Foreign))?;
         }

@@ -1,4 +1,4 @@
-//! Faults of the network. Such a fault becomes effective when a member sends a message over one of its links.
+//! Faults of the network. Such a fault counts as effective once a message is sent over an affected link.
 
 use super::schedule::Injection;
 use crate::config::options::DelayRange;

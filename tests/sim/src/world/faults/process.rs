@@ -31,8 +31,8 @@ impl World {
         Ok(())
     }
 
-    /// Replaces a stopped member's database with a copy of the most advanced running member's. That copy is the
-    /// likeliest to be ahead of the stopped member's WAL.
+    /// Replaces a stopped member's database with a copy from the running member that is furthest ahead. That copy is
+    /// the likeliest to be ahead of the stopped member's WAL.
     fn plant_foreign_store(&mut self, member: u64) {
         let most_advanced = self.processes().max_by_key(|(_, process)| process.state.mvcc.flushed());
         let Some(store) = most_advanced.map(|(_, process)| process.store.crashed()) else { return };

@@ -30,7 +30,7 @@ pub struct Fault {
     pub at_us: u64,
 }
 
-/// A drawn fault. Its injection adapts `duration` and `victims` to its kind.
+/// A drawn fault. The function that injects it may adjust `duration` and `victims`.
 #[derive(Debug)]
 pub(super) struct Injection {
     pub(super) number: u64,
