@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The largest number of rounds of a measurement; each takes seconds at least.
+/// The maximum number of rounds in a measurement. Each round takes several seconds or more.
 pub const ROUNDS_MAX: u64 = 10_000;
 
 /// A number from an environment variable, or the default.

@@ -36,7 +36,7 @@ impl Client {
         Ok(Self::from_channel(Endpoint::from_shared(format!("http://{endpoint}"))?.connect().await?))
     }
 
-    /// Connects to a port of 127.0.0.1 with TLS, with the files that `mechi certs add-client` has put into `folder`.
+    /// Connects to a port of 127.0.0.1 over TLS, using the files that `mechi certs add-client` has put into `folder`.
     pub async fn connect_tls(endpoint: &str, folder: &Path) -> Result<Self> {
         let connector = TlsConnector::from(std::sync::Arc::new(tls_config(folder)?));
         let stream = TcpStream::connect(endpoint).await?;

@@ -1,7 +1,7 @@
 //! Random histories of KV, Txn, Lease and Compact requests, including unusual and invalid ones.
 //!
 //! The keys, range ends and values come from short lists, so that requests often touch the same keys. A history is
-//! determined by its seed, so a change of the order of the draws changes every history.
+//! determined by its seed, so reordering the random draws changes every history.
 
 use crate::rng::Rng;
 use bytes::Bytes;

@@ -95,7 +95,7 @@ fn fetched_program(name: &str) -> PathBuf {
     path
 }
 
-/// The `mechi` binary of this build, next to this program or one directory above a test's.
+/// The `mechi` binary of this build, which is looked up in the running program's directory and its parent.
 pub fn mechi() -> PathBuf {
     built_program("mechi", "MECHI_BIN", "mechi-server")
 }

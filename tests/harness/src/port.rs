@@ -33,7 +33,7 @@ impl Port {
     ///
     /// # Panics
     ///
-    /// Panics if no such row is free.
+    /// Panics if there is no free range of that length.
     pub fn row(count: u16) -> Vec<Self> {
         let row_count = (ROWS_TO - ROWS_FROM) / count;
         // Each process starts its search elsewhere, since others search at the same time.

@@ -39,9 +39,9 @@ const SIGSTOP: i32 = 19;
 /// Which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
-    /// Mechi: the program of this build unless another one is named.
+    /// Mechi. By default, the executable of this build.
     Mechi,
-    /// etcd: 3.5.1 unless another one is named.
+    /// etcd. By default, version 3.5.1.
     Etcd,
 }
 
@@ -64,19 +64,19 @@ pub struct Server {
     pub env: Vec<(String, String)>,
     /// The server's executable, or `None` for the default of its [`Kind`].
     pub program: Option<PathBuf>,
-    /// A program and its arguments that start the server's program (`nsenter …`); empty for none.
+    /// A command prefix that launches the server (such as `nsenter …`); empty for none.
     pub wrapper: Vec<String>,
     /// `--name`.
     pub name: String,
     /// The advertised peer URL, if it is not the one that the server listens on.
     pub advertised_peer_url: Option<String>,
-    /// `--initial-cluster`, if it is not this server alone.
+    /// The value of `--initial-cluster`, or `None` for a single-member cluster.
     pub initial_cluster: Option<String>,
     /// The port for clients.
     pub client_port: Port,
     /// The port for other members.
     pub peer_port: Port,
-    /// A port on which clients are served with TLS. With it, `client_port` serves only health and metrics.
+    /// A port on which clients are served with TLS. If it is set, `client_port` serves only health and metrics.
     pub tls_port: Option<Port>,
     /// Whether its peer URL has TLS.
     pub has_peer_tls: bool,
@@ -209,7 +209,7 @@ impl Server {
         self.child.lock().expect("no panic while locked")
     }
 
-    /// A line of the process's status in MiB, such as `VmRSS` or its peak `VmHWM`.
+    /// Reads a memory figure in MiB from `/proc/PID/status`. `line` names it, such as `VmRSS` or its peak `VmHWM`.
     pub fn memory_mib(&self, line: &str) -> u64 {
         let pid = self.pid().expect("the server runs");
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process has a status");
@@ -434,7 +434,7 @@ impl Server {
     ///
     /// # Panics
     ///
-    /// Panics if the text does not appear in time, or before the process ends.
+    /// Panics on a timeout, or if the process ends without logging the text.
     #[track_caller]
     pub fn log_with(&self, text: &str) -> String {
         let log = wait::blocking(text, || {
@@ -453,7 +453,8 @@ impl Server {
         lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
     }
 
-    /// Asserts that no start has logged `text`. The log of a process is complete only after its end.
+    /// Asserts that the server has never logged `text`, in any of its runs. A running process may not have flushed its
+    /// last lines yet.
     #[track_caller]
     pub fn never_logged(&self, text: &str) {
         let mut logs = Vec::new();

@@ -31,13 +31,13 @@ pub fn fixed(short: u64, long: u64) -> u64 {
     if scale() == 0 { short } else { long }
 }
 
-/// The seeds in [`SEED_VARIABLE`] if it is set. Otherwise the seeds count up from 0, and [`scaled`] gives their number.
+/// The seeds in [`SEED_VARIABLE`] if it is set. Otherwise `0..scaled(short, long)`.
 pub fn seeds(short: u64, long: u64) -> Range<u64> {
     chosen_seeds().unwrap_or(0..scaled(short, long))
 }
 
-/// Whether the test runs its default seeds. A test may assert that every kind of fault has occurred only then, since
-/// other seeds may miss some kinds.
+/// Whether the test runs its default seeds. Only then may it assert that every kind of fault has occurred, since other
+/// seeds may miss some kinds.
 pub fn has_usual_seeds() -> bool {
     std::env::var_os(SEED_VARIABLE).is_none()
 }

@@ -70,7 +70,7 @@ impl SmallDisk {
 
     /// Like [`SmallDisk::fill`], but first waits until the member has stopped writing.
     ///
-    /// A member that is at work may have released its ballast, which the filler would then take.
+    /// A busy member may have temporarily released its ballast (its reserved space), and we must not take that space.
     pub fn fill_at_rest(&self) {
         let measure = || rustix::fs::statvfs(self.path()).expect("the disk is mounted").f_bavail;
         let mut free_blocks = measure();

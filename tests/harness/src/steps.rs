@@ -1,4 +1,4 @@
-//! The steps that tests take with a [`Server`]. Each panics if it fails.
+//! Convenience methods on [`Server`] for tests. Each panics if it fails.
 
 use crate::certificates::{Authority, replace};
 use crate::client::Client;
@@ -93,7 +93,7 @@ impl Server {
         crate::wire::metric(&self.endpoint(), series).expect(series)
     }
 
-    /// The bytes that clients have sent and the process has not read, by the kernel's table of sockets.
+    /// The bytes that clients have sent and the process has not read, according to the kernel's table of sockets.
     pub fn unread_client_bytes(&self) -> u64 {
         let endpoint = self.endpoint();
         let port: u16 = endpoint.rsplit(':').next().and_then(|port| port.parse().ok()).expect("it has a port");

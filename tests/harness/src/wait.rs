@@ -42,7 +42,7 @@ impl<T, E: Debug> Observation for Result<T, E> {
     }
 }
 
-/// Polls until the poll succeeds. `what` describes the condition in the failure message.
+/// Calls `poll` until it succeeds. `what` describes the condition in the failure message.
 ///
 /// # Panics
 ///
@@ -93,7 +93,7 @@ pub fn blocking_within<O: Observation>(max: Duration, mut poll: impl FnMut() -> 
     }
 }
 
-/// Decides what one poll means for the wait: its value, its failure after `max`, or `None` if it goes on.
+/// Evaluates one poll. Returns the value on success, an error once `max` has elapsed, or `None` to keep waiting.
 fn outcome<O: Observation>(observed: O, began: Instant, max: Duration) -> Option<Result<O::Value>> {
     match observed.into_value() {
         Ok(value) => Some(Ok(value)),

@@ -220,16 +220,16 @@ pub async fn finish(mut body: RecvStream) -> Result<Bytes> {
 /// # Panics
 ///
 /// Panics if the metric still has another value after [`SOON`].
-pub async fn counts(endpoint: &str, line: &str, wanted: f64) {
-    let poll = async || match metric(endpoint, line) {
+pub async fn counts(endpoint: &str, series: &str, wanted: f64) {
+    let poll = async || match metric(endpoint, series) {
         Some(found) if found == wanted => Ok(()),
         other => Err(other),
     };
-    until(&format!("{line} is {wanted}"), poll).await;
+    until(&format!("{series} is {wanted}"), poll).await;
 }
 
-/// The value of a metric; `None` if there is no such line.
-pub fn metric(endpoint: &str, line: &str) -> Option<f64> {
+/// The value of a metric; `None` if there is no such series.
+pub fn metric(endpoint: &str, series: &str) -> Option<f64> {
     let (_, text) = crate::process::http_get(endpoint, "/metrics").ok()?;
-    text.lines().find_map(|found| found.strip_prefix(line)?.strip_prefix(' ')?.parse().ok())
+    text.lines().find_map(|found| found.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
 }

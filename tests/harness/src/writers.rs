@@ -12,7 +12,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// The largest number of unanswered writes of one writer; it sends no more until one is answered or times out.
+/// The largest number of unanswered writes per writer. At this limit, the writer skips writes until an earlier one is
+/// answered or times out.
 const WAITING_MAX: usize = 512;
 
 /// Keys of one writer.

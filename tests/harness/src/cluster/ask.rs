@@ -58,7 +58,7 @@ impl Cluster {
         timeout(max, asked).await?
     }
 
-    /// The leader: of the members that say they lead, the one with the highest term.
+    /// Asks all members once, and returns the leader. If several claim to lead, the highest term wins.
     pub async fn leader_now(&self) -> Option<usize> {
         let requests = (0..self.len()).map(|n| self.status_within(n, PROBE_TIMEOUT));
         let statuses = futures_util::future::join_all(requests).await;

@@ -30,7 +30,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// Flags for tests that an election would disturb. With the default timeout, a busy machine causes spurious elections.
+/// Flags that lengthen the election timeout, for tests that need a stable leader. With the default timeout, a busy
+/// machine causes spurious elections.
 pub const NO_ELECTIONS: [&str; 2] = ["--heartbeat-interval=300", "--election-timeout=3000"];
 
 /// The prefix of violations that report a missed deadline, which may only mean that the machine was too busy.
@@ -85,9 +86,10 @@ pub struct Cluster {
     clients: Vec<Proxy>,
     shims: Vec<Shim>,
     disks: Vec<SmallDisk>,
-    /// For each member, whether a fault may end it now.
+    /// For each member, whether it is currently allowed to exit by itself. See [`Cluster::allow_end`].
     may_end: Vec<AtomicBool>,
-    /// For each member, whether it has been replaced. If it starts without data, it then joins the existing cluster.
+    /// For each member, whether it has been replaced. A replaced member joins the existing cluster when it starts,
+    /// instead of founding a new one.
     joins: Vec<AtomicBool>,
     /// The runtime of the proxies. It is `None` only while the cluster is being dropped.
     runtime: Option<Runtime>,
@@ -341,7 +343,7 @@ impl Cluster {
         if self.members[n].pid().is_some() { self.members[n].thaw() } else { Ok(()) }
     }
 
-    /// Sets whether member `n` may end by itself until it is started again.
+    /// Sets whether member `n` may exit by itself without causing a violation. Its next start resets this to false.
     pub fn allow_end(&self, n: usize, may_end: bool) {
         self.may_end[n].store(may_end, Ordering::Relaxed);
     }

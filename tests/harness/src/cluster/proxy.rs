@@ -31,7 +31,7 @@ const PIECE_BYTES: usize = 64 << 10;
 /// The number of pieces that may be queued in one direction of a connection before the sender has to wait.
 const PIECES_MAX: usize = 64;
 
-/// The number of the only dialler of [`Diallers::Anybody`].
+/// The dialler number that all connections share under [`Diallers::Anybody`].
 pub(super) const ANYBODY: usize = 0;
 
 /// What happens to data in one direction.
@@ -96,7 +96,8 @@ struct Shared {
 }
 
 impl Proxy {
-    /// Listens on a free port and passes connections on to `to`. It must be called in a runtime, on which it then runs.
+    /// Listens on a free port and passes connections on to `to`. Must be called within a tokio runtime, on which the
+    /// proxy then runs.
     ///
     /// The proxy begins open. While it is closed it does not listen, so that clients are refused as by a host whose
     /// server is down.
@@ -227,7 +228,7 @@ async fn serve(shared: Arc<Shared>, incoming: TcpStream, dialler_port: u16, rng:
     }
 }
 
-/// Connects to the server, and passes data on in both directions until one of them ends.
+/// Connects to the server, and passes data on in both directions until either direction ends.
 async fn relay(shared: &Shared, incoming: TcpStream, mut rule: watch::Receiver<Rule>, mut rng: Rng) -> Result<()> {
     // TCP's handshake needs both directions.
     let is_cut = rule.borrow().is_cut();

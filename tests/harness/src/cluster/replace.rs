@@ -15,7 +15,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Cluster {
-    /// Removes a stopped member whose directory is empty, and adds a new one at its URL; then it can be started.
+    /// Removes member `n` from the cluster, and adds a new member with the same URL. The old member must be stopped,
+    /// and its data directory empty. The caller then starts the new member.
     ///
     /// # Errors
     ///
@@ -29,8 +30,8 @@ impl Cluster {
         replaced.with_context(|| format!("{} was not replaced:\n{}", self.name(n), self.logs()))
     }
 
-    /// Takes the next step through the first other member that answers: removes the old member at `url`, or adds the
-    /// new one. Returns whether the new member is listed.
+    /// Takes the next step of the replacement: removes the old member at `url`, or adds the new one. The request goes
+    /// to the first peer that answers. Returns whether the new member is listed.
     async fn try_replace(&self, n: usize, url: &str) -> Result<bool> {
         let others = (0..self.len()).filter(|other| *other != n);
         for other in others {

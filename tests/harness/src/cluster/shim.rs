@@ -63,7 +63,7 @@ pub fn build(folder: &Path) -> Result<PathBuf> {
     Ok(library)
 }
 
-/// Pages of files that return EIO in the processes that get [`BadPages::env`].
+/// A set of unreadable file pages. Reading one fails with EIO in any process started with [`BadPages::env`].
 #[derive(Debug, Default)]
 pub struct BadPages {
     /// The files are kept open, so that a deleted file's inode is not reused for a new file.
