@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 const STEP_BYTES_MIN: usize = crate::PIECE_BYTES;
 
-/// The target write rate. Steps grow until one step per sync reaches it.
+/// The target write rate. The step size adapts so that `step bytes / sync time` reaches this rate.
 const BYTES_PER_SECOND: f64 = 100e6;
 
 /// Paces the writes of all large files on one disk.

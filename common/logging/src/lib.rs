@@ -39,7 +39,7 @@ pub trait Output: Send + 'static {
     fn reopen(&mut self) {}
 }
 
-/// The queue to one output; cheap to clone. Its thread lives as long as the process.
+/// The queue to one output; cheap to clone. The writer thread lives as long as the process.
 #[derive(Clone)]
 pub struct Writer(Arc<Shared>);
 

@@ -9,8 +9,8 @@ pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent lookups, each of which uses a thread. Further lookups fail.
 pub const LOOKUPS_MAX: usize = 256;
 
-/// An answer is cached for the duration of its lookup multiplied by this factor, since the system resolver does not
-/// report the TTL. Consecutive connections thus share a slow lookup, while a fast name server is asked every time.
+/// An answer is cached for `lookup duration * ANSWER_REUSE_FACTOR`, since the system resolver does not report the TTL.
+/// Consecutive connections thus share a slow lookup, while a fast name server is asked every time.
 pub const ANSWER_REUSE_FACTOR: u32 = 2;
 
 /// The longest time for which an answer is cached.

@@ -103,7 +103,8 @@ impl Lookups {
 }
 
 /// Makes a static glibc resolve names by `/etc/hosts` and DNS only. It would otherwise load the modules that
-/// `/etc/nsswitch.conf` names, which can crash it if they belong to another version of glibc. Runs before `main`.
+/// `/etc/nsswitch.conf` names, which can crash the program if they belong to another version of glibc. Runs before
+/// `main`.
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 #[allow(unsafe_code)]
 #[used]

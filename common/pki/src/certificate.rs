@@ -49,7 +49,7 @@ pub struct Certificate {
     pub(crate) signature: Vec<u8>,
     /// The algorithm of the signature, or `None` if that is weak or unknown.
     pub(crate) algorithm: Option<Algorithm>,
-    /// Versions before 3 have no extensions, and so cannot say whether they are CAs.
+    /// Whether this is an X.509 v3 certificate. Older certificates have no extensions, and so no CA flag.
     pub(crate) is_version_3: bool,
     pub(crate) extensions: Extensions,
 }

@@ -58,7 +58,7 @@ impl fmt::Debug for Refusal {
 }
 
 impl Refusal {
-    /// Picks the more helpful of two refusals, which is the refusal for the signer that passed more checks.
+    /// Picks the more helpful of two refusals: the one whose signer got further through the checks.
     fn more_helpful(self, later: Self) -> Self {
         match (&self, &later) {
             (Self::Invalid(_), _) | (Self::BadSignature(_), Self::UnknownIssuer(_)) => self,

@@ -77,8 +77,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Splits off a length. A length below 128 is a single byte. Otherwise the first byte is 0x80 plus the number of length
-/// bytes that follow.
+/// Splits off a length. A length below 128 is a single byte. Otherwise the first byte is `0x80 + n`, and the next `n`
+/// bytes hold the length.
 fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&first, rest) = bytes.split_first()?;
     match first {

@@ -105,7 +105,7 @@ impl Extensions {
             POLICY_CONSTRAINTS => self.policies.read_constraints(value)?,
             INHIBIT_ANY_POLICY => self.policies.read_inhibit_any(value)?,
 
-            // It only says where revocation lists are published.
+            // Safe to ignore: this extension only says where revocation lists are published.
             CRL_DISTRIBUTION_POINTS => {}
             // RFC 5280 forbids marking these extensions as critical.
             SUBJECT_KEY_IDENTIFIER | AUTHORITY_KEY_IDENTIFIER | AUTHORITY_INFORMATION_ACCESS if extension.critical => {

@@ -162,7 +162,7 @@ fn find(bytes: &[u8], label_ends: &[&str], wanted: &str) -> Result<Vec<Block>, S
     Err(format!("the file has no {wanted}"))
 }
 
-/// The sequence with which a file in DER begins, including its tag and its length.
+/// Returns the DER sequence at the start of a file, including its tag and its length.
 fn leading_sequence(bytes: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader::new(bytes);
     reader.take(SEQUENCE)?;

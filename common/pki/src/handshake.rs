@@ -136,7 +136,7 @@ fn hint_for(trusted: &Certificate) -> DistinguishedName {
     name.clone().into()
 }
 
-/// The methods that both of rustls' traits have.
+/// Implements the methods that `ServerCertVerifier` and `ClientCertVerifier` have in common.
 macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(

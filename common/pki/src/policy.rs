@@ -45,7 +45,7 @@ pub(crate) fn are_met(chain: &[&Certificate]) -> bool {
         }
     }
 
-    // The leaf also decrements the countdown, so a value of 1 here means that it reaches zero.
+    // Compare with 1 instead of 0, because the leaf itself also counts towards `until_explicit_required`.
     let policies = &leaf.extensions.policies;
     let needs_policy = walk.until_explicit_required <= 1 || policies.require_explicit == Some(0);
     let is_self_issued_ca = false;
@@ -57,7 +57,7 @@ struct Walk<'a> {
     /// The policies that the next certificate may claim.
     expected: BTreeSet<&'a [u8]>,
 
-    // How many more certificates may come before each restriction begins.
+    // Countdowns: the number of further certificates after which each restriction takes effect.
     until_explicit_required: usize,
     until_mapping_inhibited: usize,
     until_any_inhibited: usize,

@@ -24,7 +24,7 @@ pub struct PrivateKey {
 #[allow(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 enum Signer {
     Rsa(RsaKeyPair),
-    /// A key whose size, exponent or number of primes ring refuses.
+    /// An RSA key that `ring` rejects because of its size, exponent or number of primes.
     UnusualRsa(rsa::PrivateKey),
     /// A `ring` key pair produces only one signature encoding, so we keep one for DER and one for the fixed-length
     /// form.

@@ -66,7 +66,7 @@ pub enum Algorithm {
     RsaPss(Hash),
     /// ECDSA with the signature in DER, as in certificates and TLS.
     Ecdsa(Hash),
-    /// ECDSA with the curve's own hash and two numbers of fixed length, as in JSON Web Tokens.
+    /// ECDSA with the curve's own hash and a fixed-length signature, as in JSON Web Tokens.
     EcdsaFixed(Curve),
     /// Ed25519.
     Ed25519,

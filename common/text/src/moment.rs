@@ -16,8 +16,8 @@ pub enum Moment {
 ///
 /// # Errors
 ///
-/// The error names the text and the accepted forms. A time without an offset is refused, since the zone that its author
-/// meant is not known.
+/// The error names the text and the accepted forms. A time without an offset is refused, since its time zone would be
+/// ambiguous.
 pub fn parse(text: &str, now_ms: i64) -> Result<Moment, String> {
     let text = text.trim();
     if let Ok(revision @ 1..) = text.parse() {

@@ -148,7 +148,7 @@ const NO_ANCHOR: usize = 0;
 struct Builder<'a> {
     events: Parser<'a, StrInput<'a>>,
     bounds: Bounds,
-    /// The complete values that have an anchor, by its id.
+    /// The fully parsed value of each anchor, by anchor id.
     anchors: BTreeMap<usize, Node>,
     values: usize,
     copied_bytes: usize,

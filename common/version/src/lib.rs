@@ -51,12 +51,12 @@ fn expansion(commit: &str, git_files: &[String]) -> String {
 /// The commit in an archive of `cargo package`.
 fn packaged_commit(package: &Path) -> Option<String> {
     let json = std::fs::read_to_string(package.join(".cargo_vcs_info.json")).ok()?;
-    // Split at its quotes, `"sha1": "1a2b"` is the key, the colon, and the hash.
+    // Splitting `"sha1": "1a2b"` at the quotes gives the key, the colon, and then the hash.
     let hash = json.split('"').skip_while(|part| *part != "sha1").nth(2)?;
     Some(hash.to_owned())
 }
 
-/// The commit of the checkout. Adds the files that change with it to `git_files`.
+/// Returns the checked-out commit. Also collects in `git_files` the files to watch for a new commit.
 fn checked_out_commit(package: &Path, git_files: &mut Vec<String>) -> Option<String> {
     // Our programs' packages are directly below the repository root. At any other depth, the source is vendored into
     // another project's repository, whose commit would be misleading.
