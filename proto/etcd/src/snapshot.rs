@@ -14,7 +14,7 @@ use std::path::Path;
 /// Bytes of the checksum.
 pub const SUM_BYTES: usize = SHA256_OUTPUT_LEN;
 
-/// A database's length is a multiple of this. A file thus has a checksum if the remainder is [`SUM_BYTES`].
+/// A database's length is a multiple of this. A file thus has a checksum if `length % SECTOR_BYTES == SUM_BYTES`.
 const SECTOR_BYTES: u64 = 512;
 
 const READ_BYTES: usize = mechi_bulk::PIECE_BYTES;

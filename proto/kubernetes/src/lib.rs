@@ -95,15 +95,15 @@ impl Field {
         let mut parts = word.splitn(4, ':');
         let number = parts.next()?.parse().ok()?;
         let name = parts.next()?;
-        let marked_kind = parts.next()?;
+        let prefixed_kind = parts.next()?;
         let attributes = parts.next().unwrap_or_default();
 
-        let (form, kind) = match marked_kind.split_at_checked(1)? {
+        let (form, kind) = match prefixed_kind.split_at_checked(1)? {
             ("?", kind) => (Form::UnlessZero, kind),
             ("*", kind) => (Form::Optional, kind),
             ("[", kind) => (Form::List, kind),
             ("{", kind) => (Form::Map, kind),
-            _ => (Form::Always, marked_kind),
+            _ => (Form::Always, prefixed_kind),
         };
         Some(Self { number, name, form, kind, attributes })
     }

@@ -25,7 +25,8 @@ pub(super) const METAS: u64 = 2;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// A meta's free list page id if no free list is stored. bbolt then treats all unreachable pages as free.
+/// Stored in place of the free list's page id if the file has no free list. bbolt then treats all unreachable pages as
+/// free.
 const NO_FREELIST: u64 = u64::MAX;
 
 /// Bytes of a meta after the page's header.

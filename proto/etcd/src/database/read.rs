@@ -6,7 +6,7 @@
 //! - A page is checked when it is read. Its elements must lie within it and must not overlap, so that they can be
 //!   indexed without further checks.
 //! - [`Entries`] checks the tree: keys ascend across pages, and each page lies where its keys belong. [`Seen`] refuses
-//!   a page that is reached twice, so a damaged tree cannot lead in a circle.
+//!   a page that is reached twice, so a damaged tree cannot cause an endless loop.
 
 use super::page::{ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, Kind, Layout, METAS, Meta, PAGE_BYTES};
 use super::page::{u32_at, u64_at};
@@ -224,7 +224,7 @@ impl Seen {
 
 /// A leaf or a branch of a tree, with its overflow pages.
 ///
-/// Invariant: all elements, keys and values lie within `bytes`. A branch has an element, and its keys ascend.
+/// Invariant: all elements, keys and values lie within `bytes`. A branch has at least one element, and its keys ascend.
 #[derive(Debug)]
 struct Page {
     bytes: Vec<u8>,

@@ -194,8 +194,8 @@ impl OpenPage {
         let end = out.len() + self.page_count() * PAGE_BYTES;
         out.extend_from_slice(&Header::new(id, kind, self.elements.len(), self.page_count() - 1).encode());
 
-        // Each key offset is relative to its own element. From one element to the next, it therefore shrinks by the
-        // size of an element, and grows by the length of the previous key and value.
+        // Each key offset is relative to its own element. So in each step, we move past one key and value, and subtract
+        // the size of one element.
         let mut key_offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
             out.extend_from_slice(&element.encode(key_offset));

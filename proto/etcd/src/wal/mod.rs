@@ -152,7 +152,7 @@ pub fn read_from(
     Ok(wal)
 }
 
-/// Reads which member writes the WAL in a folder. Its etcd may be running.
+/// Returns the member that owns the WAL in a folder. This works even while etcd is running.
 pub fn owner(folder: &Path) -> Result<Owner, Error> {
     let newest = list_segments(folder)?.pop().ok_or_else(|| damaged!("it has no file *.wal"))?;
 

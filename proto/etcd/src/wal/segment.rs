@@ -19,7 +19,7 @@ use std::path::Path;
 /// etcd preallocates this many bytes for a segment, and starts a new segment when they are used up.
 pub(super) const FULL_BYTES: usize = 64_000_000;
 
-/// Bytes of the length in front of a record, and the unit to which records are padded.
+/// The size of a record's length prefix. Records are also padded to a multiple of this.
 const LENGTH_BYTES: usize = 8;
 
 /// The unit in which disks write. A crash may lose whole sectors.
@@ -91,7 +91,8 @@ fn check_end(path: &Path, file: &[u8], offset: usize, ending: Ending) -> Result<
 }
 
 /// Whether later records prove that the data at `offset` was fsynced. etcd writes entries and then its hard state, and
-/// fsyncs both before it writes more. The sequence entry, hard state, entry is therefore proof of an fsync.
+/// fsyncs both before it writes more. So if we find an entry, then a hard state, and then another entry, an fsync must
+/// have completed.
 fn has_later_fsync(file: &[u8], mut offset: usize) -> bool {
     let zero_sectors = file.rchunks_exact(SECTOR_BYTES).take_while(|sector| *sector == [0; SECTOR_BYTES]).count();
     let written = file.len() - zero_sectors * SECTOR_BYTES;
