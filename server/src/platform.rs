@@ -17,7 +17,7 @@ pub struct SendQueue {
 #[cfg(target_os = "linux")]
 mod system {
     use super::SendQueue;
-    use rustix::fs::{Advice, fadvise};
+    use rustix::fs::{Advice, AtFlags, CWD, StatxAttributes, StatxFlags, fadvise, statx};
     use rustix::process::{Signal, set_parent_process_death_signal};
     use socket2::SockRef;
     use std::ffi::c_int;
@@ -27,6 +27,7 @@ mod system {
     use std::os::fd::{BorrowedFd, RawFd};
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::SocketAddr;
+    use std::path::Path;
     use std::time::Duration;
 
     /// The directory with an entry for each open file descriptor.
@@ -124,6 +125,12 @@ mod system {
         Ok(set_parent_process_death_signal(Some(Signal::TERM))?)
     }
 
+    /// Whether the kernel reports `path` as a mount point. Linux does so since 5.8, for bind mounts too.
+    pub fn is_mount_root(path: &Path) -> bool {
+        let status = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+        status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    }
+
     /// The address of a Unix socket in the abstract namespace.
     pub fn abstract_socket(name: &[u8]) -> io::Result<SocketAddr> {
         SocketAddr::from_abstract_name(name)
@@ -141,6 +148,7 @@ mod system {
     use std::num::NonZeroU64;
     use std::os::fd::RawFd;
     use std::os::unix::net::SocketAddr;
+    use std::path::Path;
     use std::time::{Duration, UNIX_EPOCH};
 
     pub const OPEN_FDS: &str = "/dev/fd";
@@ -195,6 +203,10 @@ mod system {
             kill_process(getpid(), Signal::TERM)
         };
         std::thread::Builder::new().name("parent".into()).spawn(watch_parent).map(drop)
+    }
+
+    pub fn is_mount_root(_: &Path) -> bool {
+        false
     }
 
     pub fn abstract_socket(_: &[u8]) -> io::Result<SocketAddr> {

@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::etcd_files::create;
 use crate::failpoint::failpoint;
 use crate::member::bootstrap::Bootstrap;
+use crate::platform;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder::{self, is_there};
 use crate::storage::recovery::small_files::ADVERTISED;
@@ -31,7 +32,7 @@ use mechi_core::snapshot::manifest::{self, Manifest};
 use mechi_core::types::Index;
 use mechi_etcd::directory::{DATABASE, WAL};
 use mechi_etcd::wal::{self, Ending};
-use rustix::fs::{Access, AtFlags, CWD, FlockOperation, StatxAttributes, StatxFlags, access, flock, statx};
+use rustix::fs::{Access, FlockOperation, access, flock};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -478,13 +479,9 @@ fn is_link_or_mount(path: &Path) -> Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let parent = fs::metadata(path.parent().unwrap_or(path))?;
 
-    // Linux has this attribute since 5.8.
-    let status = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
-    let is_mount_root = status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
-
     // Compare devices only for folders. In an overlay file system, a file's device can differ without any mount.
     let is_on_other_device = metadata.is_dir() && metadata.dev() != parent.dev();
-    Ok(metadata.is_symlink() || is_mount_root || is_on_other_device)
+    Ok(metadata.is_symlink() || platform::is_mount_root(path) || is_on_other_device)
 }
 
 /// The advice for a member whose files are of no use.
