@@ -47,7 +47,7 @@ impl fmt::Display for Difference {
 fn shown(values: &[String]) -> String {
     match values {
         [] => "absent".to_owned(),
-        [first, ..] if first.starts_with(HIDDEN) => HIDDEN.to_owned(),
+        _ if values.iter().any(|value| value.starts_with(HIDDEN)) => HIDDEN.to_owned(),
         _ => printable(&values.iter().map(|value| format!("{value:?}")).collect::<Vec<_>>().join(", ")),
     }
 }

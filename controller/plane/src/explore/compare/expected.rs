@@ -2,7 +2,9 @@
 
 use super::difference::{Difference, covers, object_of, place_of_field};
 use super::field::{Field, Variation};
+use super::group::{Group, compare_items};
 use super::naming::Naming;
+use super::random_keys::RandomKeys;
 use super::state::{Fields, State};
 use crate::limits::{SAMPLES_MAX, SAMPLES_MIN};
 use serde::{Deserialize, Serialize};
@@ -28,13 +30,6 @@ impl Variations {
     pub(crate) fn is_empty(&self) -> bool {
         self.unsteady.is_empty() && self.numeric.is_empty()
     }
-}
-
-/// The objects of one name in one run, with all their fields.
-#[derive(Clone, Default)]
-struct Group {
-    count: usize,
-    fields: Fields,
 }
 
 impl Expected {
@@ -74,7 +69,10 @@ impl Expected {
             if known.iter().all(|group| group.count != found.count) {
                 differences.push(Difference::Count { object, expected: known[0].count, found: found.count });
             } else if has_steady_count(known) {
-                differences.extend(compare_fields(&object, known, found));
+                let mut of_fields = compare_fields(&object, known, found);
+                of_fields.retain(|difference| !self.is_ignored(&difference.place()));
+                // The items would only repeat a difference of their fields.
+                differences.extend(if of_fields.is_empty() { compare_items(&object, known, found) } else { of_fields });
             }
         }
 
@@ -107,19 +105,37 @@ impl Expected {
     }
 
     /// Returns a group for each name and each state: first the samples, and then `compared`.
-    fn groups(&self, compared: Option<&State>) -> BTreeMap<String, Vec<Group>> {
+    fn groups<'a>(&'a self, compared: Option<&'a State>) -> BTreeMap<String, Vec<Group<'a>>> {
         let naming = Naming::learn(&self.samples);
         let states: Vec<&State> = self.samples.iter().chain(compared).collect();
 
-        let mut groups = BTreeMap::new();
+        let mut groups = BTreeMap::<String, Vec<Group<'a>>>::new();
         for (position, state) in states.iter().enumerate() {
             for object in &state.objects {
                 let name = naming.group_of(&object.name);
-                groups.entry(name).or_insert_with(|| vec![Group::default(); states.len()])[position]
-                    .add(&object.fields);
+                groups.entry(name).or_insert_with(|| vec![Group::default(); states.len()])[position].add(object);
             }
         }
+
+        for (object, of_states) in &mut groups {
+            self.normalize_paths(object, of_states);
+        }
         groups
+    }
+
+    /// Removes an object's ignored fields, and then replaces its random keys, which `--ignore` may name by a prefix.
+    fn normalize_paths(&self, object: &str, groups: &mut [Group<'_>]) {
+        if !self.ignored.is_empty() {
+            for group in &mut *groups {
+                group.fields.retain(|path, _| !self.is_ignored(&place_of_field(object, path)));
+            }
+        }
+
+        let runs: Vec<&Fields> = groups[..self.samples.len()].iter().map(|group| &group.fields).collect();
+        let Some(random_keys) = RandomKeys::learn(&runs) else { return };
+        for group in groups {
+            group.fields = random_keys.generalize(&group.fields);
+        }
     }
 
     fn is_ignored(&self, place: &str) -> bool {
@@ -127,26 +143,15 @@ impl Expected {
     }
 }
 
-impl Group {
-    fn add(&mut self, fields: &Fields) {
-        self.count += 1;
-        for (path, values) in fields {
-            let merged = self.fields.entry(path.clone()).or_default();
-            merged.extend_from_slice(values);
-            merged.sort();
-        }
-    }
-}
-
-fn has_steady_count(groups: &[Group]) -> bool {
+fn has_steady_count(groups: &[Group<'_>]) -> bool {
     groups.windows(2).all(|pair| pair[0].count == pair[1].count)
 }
 
-fn paths<'a>(groups: impl IntoIterator<Item = &'a Group>) -> BTreeSet<&'a String> {
+fn paths<'a, 'state: 'a>(groups: impl IntoIterator<Item = &'a Group<'state>>) -> BTreeSet<&'a String> {
     groups.into_iter().flat_map(|group| group.fields.keys()).collect()
 }
 
-fn compare_fields(object: &str, known: &[Group], found: &Group) -> Vec<Difference> {
+fn compare_fields<'a>(object: &str, known: &[Group<'a>], found: &Group<'a>) -> Vec<Difference> {
     let runs: Vec<&Fields> = known.iter().map(|group| &group.fields).collect();
 
     let mut differences = Vec::new();

@@ -1,6 +1,6 @@
 //! Derives the allowed values of an object's field from the runs without faults.
 
-use super::state::{Fields, SEPARATOR, are_equivalent};
+use super::state::{Fields, VERSION_OF, are_equivalent};
 use std::collections::BTreeSet;
 
 /// How a field varies between the runs without faults.
@@ -25,32 +25,29 @@ pub(super) struct Field<'a> {
 impl<'a> Field<'a> {
     /// Whether a run may end with these values. An absent field has none.
     pub(super) fn allows(&self, found: &[String]) -> bool {
-        if self.samples().any(|values| are_equivalent(values, found)) || self.is_random_key() {
+        if self.samples().any(|values| are_equivalent(values, found)) {
             return true;
         }
 
         match self.variation() {
             Variation::Constant | Variation::Unsteady => false,
-            Variation::Random | Variation::Numeric => {
-                let mut constant = self.example().iter().filter(|value| self.is_in_all(value));
-                !found.is_empty() && constant.all(|value| found.contains(value))
+            Variation::Random => self.resembles(found),
+            Variation::Numeric => {
+                self.resembles(found) && found.iter().all(|value| self.is_in_all(value) || has_digit(value))
             }
         }
     }
 
     pub(super) fn variation(&self) -> Variation {
         let distinct: BTreeSet<&[String]> = self.samples().collect();
-        let mut varying = self.samples().flatten().filter(|value| !self.is_in_all(value));
 
         if self.samples().all(|values| are_equivalent(values, self.example())) {
             Variation::Constant
-        } else if self.is_random_key() {
-            Variation::Random
         } else if self.samples().any(<[String]>::is_empty) {
             Variation::Unsteady
         } else if distinct.len() == self.runs.len() {
             Variation::Random
-        } else if varying.all(|value| value.contains(|letter: char| letter.is_ascii_digit())) {
+        } else if self.varying().all(|value| has_digit(value)) {
             Variation::Numeric
         } else {
             Variation::Unsteady
@@ -70,19 +67,51 @@ impl<'a> Field<'a> {
         self.samples().all(|values| values.contains(value))
     }
 
-    /// Whether the path seems to contain a random map key. That is the case if it is missing from some run, and every
-    /// run contains a similar path that is also missing from some run.
-    fn is_random_key(&self) -> bool {
-        let is_rare = |path: &str| self.runs.iter().any(|fields| !fields.contains_key(path));
-        let has_counterpart =
-            |fields: &&Fields| fields.keys().any(|path| is_rare(path) && are_similar(path, self.path));
-        is_rare(self.path) && self.runs.iter().all(has_counterpart)
+    /// The values that some run lacks.
+    fn varying(&self) -> impl Iterator<Item = &'a String> {
+        self.samples().flatten().filter(move |value| !self.is_in_all(value))
+    }
+
+    /// Whether the values have all that the runs agree on: their number, the constant ones, and the form of the others.
+    fn resembles(&self, found: &[String]) -> bool {
+        let count = self.example().len();
+        let is_count_steady = self.samples().all(|values| values.len() == count);
+        if found.is_empty() || (is_count_steady && found.len() != count) {
+            return false;
+        }
+
+        let mut constant = self.example().iter().filter(|value| self.is_in_all(value));
+        let has_known_form = |value: &str| self.varying().any(|known| Form::of(known).admits(Form::of(value)));
+        constant.all(|value| found.contains(value))
+            && found.iter().all(|value| self.is_in_all(value) || has_known_form(value))
     }
 }
 
-/// Whether two paths have the same length, and differ in at most one key.
-fn are_similar(first: &str, second: &str) -> bool {
-    let first: Vec<&str> = first.split(SEPARATOR).collect();
-    let second: Vec<&str> = second.split(SEPARATOR).collect();
-    first.len() == second.len() && first.iter().zip(&second).filter(|(left, right)| left != right).count() <= 1
+/// The type that a value's text shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Empty,
+    Boolean,
+    Number,
+    Text,
+}
+
+impl Form {
+    fn of(value: &str) -> Self {
+        match value.split(VERSION_OF).next().unwrap_or_default() {
+            "" => Self::Empty,
+            "true" | "false" => Self::Boolean,
+            text if text.parse::<f64>().is_ok_and(f64::is_finite) => Self::Number,
+            _ => Self::Text,
+        }
+    }
+
+    fn admits(self, found: Self) -> bool {
+        // A hash or a password may consist of digits by chance.
+        self == found || (self == Self::Text && found == Self::Number)
+    }
+}
+
+fn has_digit(value: &str) -> bool {
+    value.contains(|letter: char| letter.is_ascii_digit())
 }

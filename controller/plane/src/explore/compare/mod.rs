@@ -7,7 +7,9 @@
 mod state;
 mod difference;
 mod naming;
+mod random_keys;
 mod field;
+mod group;
 mod expected;
 #[cfg(test)]
 mod tests;

@@ -18,7 +18,7 @@ pub(super) const SEPARATOR: char = '\t';
 pub(super) const HIDDEN: &str = "(hidden)";
 
 /// Stands between a number and the object that has this number as its resource version.
-const VERSION_OF: &str = " = resourceVersion of ";
+pub(super) const VERSION_OF: &str = " = resourceVersion of ";
 
 /// Begins the generated name of the volume with a pod's token.
 const TOKEN_VOLUME: &str = "kube-api-access-";
@@ -50,6 +50,16 @@ pub(super) struct Object {
     /// Resource, namespace and name. Several objects can share a generated name.
     pub(super) name: String,
     pub(super) fields: Fields,
+    /// Sorted. Their values are in `fields`, too.
+    pub(super) items: Vec<Item>,
+}
+
+/// An item of a list of maps, at any depth.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub(super) struct Item {
+    /// The path of its list, with which the paths of its fields begin.
+    pub(super) list: String,
+    pub(super) fields: Fields,
 }
 
 impl State {
@@ -69,16 +79,23 @@ impl State {
             }
 
             let name = format!("{resource}/{}/{}", aliases.apply(object.namespace()), aliases.apply(object.name()));
-            let mut flattener =
-                Flattener { aliases: &aliases, generation: object.int("metadata.generation"), fields: Fields::new() };
+            let generation = object.int("metadata.generation");
+            let mut flattener = Flattener { aliases: &aliases, generation, fields: Fields::new(), items: Vec::new() };
             condense(resource, &mut object);
             flattener.add("", &object);
-            objects.push(Object { name, fields: flattener.finish() });
+            objects.push(flattener.finish(name));
         }
 
         objects.sort();
         Self { objects }
     }
+}
+
+/// Adds values to a path, and keeps them sorted.
+pub(super) fn merge(fields: &mut Fields, path: &str, values: &[String]) {
+    let merged = fields.entry(path.to_owned()).or_default();
+    merged.extend_from_slice(values);
+    merged.sort();
 }
 
 /// Whether the values of a field in two runs mean the same.
@@ -166,6 +183,10 @@ fn custom_conditions(object: &Value) -> Vec<&Value> {
 }
 
 fn hidden(value: &Value) -> Value {
+    // The hash of an empty password would pass for that of a random one.
+    if value.as_str().is_some_and(str::is_empty) {
+        return value.clone();
+    }
     if value.as_str().is_some_and(|text| text.parse::<Time>().is_ok()) {
         return HIDDEN.into();
     }
@@ -253,6 +274,7 @@ struct Flattener<'a> {
     aliases: &'a Aliases,
     generation: i64,
     fields: Fields,
+    items: Vec<Item>,
 }
 
 impl Flattener<'_> {
@@ -269,6 +291,7 @@ impl Flattener<'_> {
                 for item in items {
                     match item["type"].as_str() {
                         Some(condition) if path.ends_with("conditions") => self.add(&below(condition), item),
+                        _ if item.is_object() => self.add_item(path, item),
                         _ => self.add(path, item),
                     }
                 }
@@ -278,6 +301,18 @@ impl Flattener<'_> {
                 self.fields.entry(path.to_owned()).or_default().push(meaning);
             }
         }
+    }
+
+    fn add_item(&mut self, list: &str, item: &Value) {
+        let outer = std::mem::take(&mut self.fields);
+        self.add(list, item);
+        let mut fields = std::mem::replace(&mut self.fields, outer);
+
+        for (path, values) in &mut fields {
+            values.sort();
+            self.fields.entry(path.clone()).or_default().extend_from_slice(values);
+        }
+        self.items.push(Item { list: list.to_owned(), fields });
     }
 
     fn meaning(&self, path: &str, scalar: &Value) -> String {
@@ -301,10 +336,11 @@ impl Flattener<'_> {
         }
     }
 
-    fn finish(mut self) -> Fields {
+    fn finish(mut self, name: String) -> Object {
         for values in self.fields.values_mut() {
             values.sort();
         }
-        self.fields
+        self.items.sort();
+        Object { name, fields: self.fields, items: self.items }
     }
 }

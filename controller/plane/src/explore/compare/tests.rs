@@ -139,3 +139,63 @@ fn a_copied_resource_version_must_be_that_of_the_same_object() {
     assert_eq!(told(&[run("30", "30")], &[], &run("31", "31")), [""; 0]);
     assert_eq!(told(&[run("30", "30")], &[], &run("31", "29")).len(), 1);
 }
+
+#[test]
+fn a_varying_value_must_keep_its_form_and_its_number() {
+    let run = |value: Value| site(1, json!({"value": value}));
+    for (samples, right, wrong) in [
+        (json!(["a1", "b2", "c3"]), json!(["dd", "44"]), json!(["", true, ["d4", "e5"]])),
+        (json!([1, 2, 3]), json!([0, 4.5]), json!(["", "error 5", "NaN"])),
+        (json!(["1s", "1s", "2s"]), json!(["1m3s"]), json!(["", "never"])),
+        (json!([["a1"], ["b2", "c3"]]), json!([["d4", "e5", "f6"]]), json!([[], ["d4", ""]])),
+    ] {
+        let states = |values: &Value| values.as_array().unwrap().iter().cloned().map(run).collect::<Vec<_>>();
+        for (values, count) in [(right, 0), (wrong, 1)] {
+            for found in states(&values) {
+                assert_eq!(told(&states(&samples), &[], &found).len(), count, "{samples}: {found:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_random_password_must_not_be_empty() {
+    let run = |value: &str| state(&[("secrets", "s", json!({"data": {"k": value}}))]);
+    let samples = [run("YQ=="), run("Yg==")];
+    assert_eq!(told(&samples, &[], &run("Yw==")), [""; 0]);
+    assert_eq!(told(&samples, &[], &run("")), [r#"different: secrets/n/s data.k is "" instead of (hidden)"#]);
+}
+
+#[test]
+fn entries_with_random_keys_are_counted_and_compared() {
+    let run = |jobs: Value| site(1, json!({"jobs": jobs}));
+    let done = json!({"phase": "Done", "tries": 1});
+    let samples = [run(json!({"k1": done})), run(json!({"k2": done}))];
+    assert!(expecting(&samples, &[]).variations().is_empty());
+    assert_eq!(told(&samples, &[], &run(json!({"k3": done}))), [""; 0]);
+    assert_eq!(
+        told(&samples, &[], &run(json!({"k3": {"phase": "Lost", "tries": 1}}))),
+        [r#"different: sites/n/s status.jobs.{random}.phase is "Lost" instead of "Done""#]
+    );
+
+    for found in [run(json!({})), run(json!({"k3": done, "k4": done}))] {
+        assert_eq!(told(&samples, &[], &found).len(), 2);
+        assert_eq!(told(&samples, &["*/s status.jobs.k*"], &found), [""; 0]);
+    }
+}
+
+#[test]
+fn a_value_must_stay_in_its_item_unless_it_is_ignored_or_moves_without_faults() {
+    let run = |items: [(&str, &str); 3]| {
+        let items = items.map(|(name, value)| json!({"name": name, "value": value}));
+        site(1, json!({"env": items}))
+    };
+    let samples = [run([("a", "1"), ("b", "2"), ("id", "x1")]), run([("a", "1"), ("b", "2"), ("id", "x2")])];
+    assert_eq!(told(&samples, &[], &run([("id", "x3"), ("b", "2"), ("a", "1")])), [""; 0]);
+
+    let swapped = |id| run([("a", "2"), ("b", "1"), ("id", id)]);
+    let lines = told(&samples, &[], &swapped("x3"));
+    assert!(lines.len() == 1 && lines[0].contains(r#"env is "name=a value=2", "name=b value=1" instead"#), "{lines:?}");
+    assert_eq!(told(&samples, &["*/s status.env.value"], &swapped("x3")), [""; 0]);
+    assert_eq!(told(&[samples[0].clone(), swapped("x2")], &[], &swapped("x3")), [""; 0]);
+}
