@@ -69,6 +69,10 @@ pub(crate) fn report_variations(pool: &Pool<'_>) -> Option<String> {
         return None;
     }
 
+    if pool.learned.borrow().expected.has_unsettled_sample() {
+        announce("the objects do not stop changing even without faults, so they were compared while they changed");
+    }
+
     let variations = pool.learned.borrow().expected.variations();
     if !variations.numeric.is_empty() {
         announce(&format!(

@@ -1,5 +1,6 @@
 //! Decides whether the injected faults caused a run to go wrong, by rerunning the command with and without them.
 
+use super::compare::Difference;
 use super::pool::{Patience, Pool, Tally};
 use super::run::{Run, Verdict};
 use crate::limits::{CHANCE_MAX, CONFIRM_ROUNDS_MAX, CONFIRM_RUNS};
@@ -19,7 +20,8 @@ pub(crate) enum Cause {
     Flaky,
     /// It has failed only with these faults, but too rarely.
     Unconfirmed,
-    /// The operator exited, or a status message differs. Reruns cannot tell whether that is intended.
+    /// The operator exited, a status message differs, or the objects keep changing. Reruns cannot tell whether that is
+    /// intended.
     Debatable,
 }
 
@@ -35,7 +37,13 @@ pub(crate) struct Finding {
 pub(crate) async fn investigate(pool: &Pool<'_>, run: &Run) -> Result<Finding> {
     let has_exit = !run.exits.is_empty();
     if pool.verdict(run) == Verdict::Suspicious {
-        let headline = if has_exit { "an exit of the operator" } else { "a different message in a status" };
+        let headline = if has_exit {
+            "an exit of the operator"
+        } else if pool.differences(run).contains(&Difference::Unsettled) {
+            "objects that do not stop changing"
+        } else {
+            "a different message in a status"
+        };
         return Ok(Finding { cause: Cause::Debatable, verdict: Verdict::Suspicious, headline, rates: String::new() });
     }
 

@@ -6,8 +6,19 @@ use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Difference {
-    Count { object: String, expected: usize, found: usize },
-    Field { object: String, path: String, expected: Vec<String>, found: Vec<String> },
+    Count {
+        object: String,
+        expected: usize,
+        found: usize,
+    },
+    Field {
+        object: String,
+        path: String,
+        expected: Vec<String>,
+        found: Vec<String>,
+    },
+    /// The objects look right, but keep changing.
+    Unsettled,
 }
 
 impl Difference {
@@ -16,11 +27,17 @@ impl Difference {
         match self {
             Self::Count { object, .. } => object.clone(),
             Self::Field { object, path, .. } => place_of_field(object, path),
+            Self::Unsettled => "(unsettled)".to_owned(),
         }
     }
 
+    /// Whether a correct operator may cause the difference on purpose.
+    pub(crate) fn is_debatable(&self) -> bool {
+        *self == Self::Unsettled || self.is_in_status_message()
+    }
+
     /// Whether the difference is in a status message, which may legitimately depend on how the state was reached.
-    pub(crate) fn is_in_status_message(&self) -> bool {
+    fn is_in_status_message(&self) -> bool {
         let Self::Field { path, .. } = self else { return false };
         let mut parts = path.split(SEPARATOR);
         parts.next() == Some("status") && parts.next_back() == Some("message")
@@ -40,6 +57,7 @@ impl fmt::Display for Difference {
             Self::Field { expected, found, .. } => {
                 write!(f, "different: {place} is {} instead of {}", shown(found), shown(expected))
             }
+            Self::Unsettled => f.write_str("unsettled: the objects do not stop changing"),
         }
     }
 }

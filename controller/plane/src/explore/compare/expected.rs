@@ -50,6 +50,11 @@ impl Expected {
         !self.samples.is_empty()
     }
 
+    /// Whether the objects keep changing even without faults, as with a heartbeat.
+    pub(crate) fn has_unsettled_sample(&self) -> bool {
+        self.samples.iter().any(|sample| sample.is_unsettled)
+    }
+
     /// The patterns of `--ignore` that name no object of a sample.
     pub(crate) fn unused_patterns(&self) -> Vec<String> {
         let objects = || self.samples.iter().flat_map(|sample| &sample.objects);
@@ -78,6 +83,9 @@ impl Expected {
 
         differences.retain(|difference| !self.is_ignored(&difference.place()));
         differences.sort_by_key(|difference| matches!(difference, Difference::Field { .. }));
+        if differences.is_empty() && state.is_unsettled && !self.has_unsettled_sample() {
+            differences.push(Difference::Unsettled);
+        }
         differences
     }
 

@@ -43,6 +43,8 @@ pub(super) type Fields = BTreeMap<String, Vec<String>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct State {
     pub(super) objects: Vec<Object>,
+    /// Whether the objects were still changing when the run gave up waiting for them.
+    pub(crate) is_unsettled: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -87,7 +89,7 @@ impl State {
         }
 
         objects.sort();
-        Self { objects }
+        Self { objects, is_unsettled: false }
     }
 }
 

@@ -199,3 +199,11 @@ fn a_value_must_stay_in_its_item_unless_it_is_ignored_or_moves_without_faults() 
     assert_eq!(told(&samples, &["*/s status.env.value"], &swapped("x3")), [""; 0]);
     assert_eq!(told(&[samples[0].clone(), swapped("x2")], &[], &swapped("x3")), [""; 0]);
 }
+
+#[test]
+fn objects_must_stop_changing_if_they_do_without_faults() {
+    let run = |beat: u8, is_unsettled| State { is_unsettled, ..site(1, json!({"beat": beat})) };
+    assert_eq!(expecting(&[run(1, false), run(2, false)], &[]).compare(&run(1, true)), [Difference::Unsettled]);
+    assert_eq!(told(&[run(1, false), run(2, true)], &[], &run(3, true)), [""; 0]);
+    assert_eq!(told(&[run(1, true), run(2, true)], &[], &run(3, false)), [""; 0]);
+}

@@ -126,7 +126,7 @@ impl Run {
     /// Judges this run alone, without asking for the cause.
     pub(crate) fn verdict(&self, differences: &[Difference]) -> Verdict {
         let has_crashed = self.exits.iter().any(Exit::is_crash);
-        let has_wrong_objects = differences.iter().any(|difference| !difference.is_in_status_message());
+        let has_wrong_objects = differences.iter().any(|difference| !difference.is_debatable());
 
         if self.code != 0 || has_crashed || has_wrong_objects {
             Verdict::Failed

@@ -8,6 +8,7 @@
 use super::bed::Bed;
 use super::{Comparison, Run};
 use crate::explore::compare::{Difference, State, places};
+use crate::explore::text::announce;
 use crate::limits::{EXPECTED_QUIET, SETTLE_EXTRA_MAX, SETTLE_POLL};
 use anyhow::Result;
 use mechi_apiserver::faults::{Source, Step};
@@ -29,6 +30,7 @@ pub(super) struct Settler<'a> {
     /// The last change, or the last moment at which the operator was still starting.
     quiet_since: Instant,
     longest_pause: Duration,
+    has_timed_out: bool,
 }
 
 impl<'a> Settler<'a> {
@@ -52,14 +54,26 @@ impl<'a> Settler<'a> {
             differences,
             quiet_since: now,
             longest_pause: Duration::ZERO,
+            has_timed_out: false,
         })
     }
 
     /// Waits until the objects stand still, or have kept changing for too long.
     pub(super) async fn settle(&mut self) -> Result<()> {
-        let begun = Instant::now();
-        while !self.is_settled() && begun.elapsed() < self.comparison.settle + SETTLE_EXTRA_MAX {
+        let limit = self.comparison.settle + SETTLE_EXTRA_MAX;
+        let mut begun = Instant::now();
+        while !self.is_settled() {
+            if begun.elapsed() >= limit {
+                announce(&format!("the objects have not stopped changing within {} s", limit.as_secs()));
+                self.has_timed_out = true;
+                break;
+            }
+
             self.poll().await?;
+            // An operator that is starting has not acted yet. Its supervisor limits the number and length of starts.
+            if !*self.is_operator_up.borrow() {
+                begun = Instant::now();
+            }
         }
         Ok(())
     }
@@ -80,6 +94,11 @@ impl<'a> Settler<'a> {
             if self.differences.is_empty() && self.is_settled() {
                 return Ok(Some(self.quiet_since - self.begun));
             }
+        }
+
+        // Objects that alternate between right and wrong may be right just now.
+        if self.differences.is_empty() {
+            self.settle().await?;
         }
         Ok(None)
     }
@@ -113,7 +132,8 @@ impl<'a> Settler<'a> {
         Ok(None)
     }
 
-    pub(super) fn record(self, run: &mut Run) {
+    pub(super) fn record(mut self, run: &mut Run) {
+        self.state.is_unsettled = self.has_timed_out && !self.is_settled();
         run.state = Some(self.state);
         run.pause = self.longest_pause;
     }
