@@ -4,7 +4,8 @@
 //! controllers, as those tests expect.
 //!
 //! Under `test --envtest` the suite starts the servers, so the tester reaches them only through a folder. The tester
-//! writes a plan of faults there. Each server injects these faults, and writes a record of them when it stops.
+//! writes a plan of faults there. Each server injects these faults, and writes a record of them when it stops. It
+//! also leaves a mark before it serves, so that the tester notices a missing record.
 
 use crate::panics;
 use crate::store::Store;
@@ -26,6 +27,10 @@ const EXCHANGE: &str = "MECHI_ENVTEST_FAULTS";
 
 const PLAN: &str = "plan";
 
+/// The extensions of a server's two files, which are named after its process id.
+const START_MARK: &str = "started";
+const RECORD: &str = "json";
+
 /// The injected faults, the trace and any panic of one server, or of all servers of a suite.
 #[derive(Default, Deserialize, Serialize)]
 pub(crate) struct Record {
@@ -33,6 +38,8 @@ pub(crate) struct Record {
     pub(crate) trace: Vec<Step>,
     pub(crate) exempt_writes: ExemptWrites,
     pub(crate) panic: Option<String>,
+    /// Whether a server has started, but written no record.
+    pub(crate) is_incomplete: bool,
 }
 
 /// Serves Kubernetes' API without controllers, for envtest. Any other flag of the real kube-apiserver is refused
@@ -91,6 +98,10 @@ impl KubeApiserver {
         }
 
         let api = ApiServer::start(Store::at(self.etcd_servers).open()?, options).await?;
+        if let Some(folder) = &exchange {
+            let path = own_file(folder, START_MARK);
+            std::fs::write(&path, "").with_context(|| format!("write {}", path.display()))?;
+        }
         tracing::info!(%address, "serves the API without controllers");
         tokio::select! {
             () = api.clone().serve(socket, credentials) => {}
@@ -103,8 +114,9 @@ impl KubeApiserver {
             trace: api.faults.trace(),
             exempt_writes: api.faults.exempt_writes(),
             panic: panics::take(),
+            is_incomplete: false,
         };
-        replace(&folder.join(format!("{}.json", std::process::id())), &serde_json::to_string(&record)?)
+        replace(&own_file(&folder, RECORD), &serde_json::to_string(&record)?)
     }
 }
 
@@ -128,17 +140,23 @@ pub(crate) fn prepare(folder: &Path, plan: Option<&Plan>) -> Result<[(&'static s
     ])
 }
 
-/// Joins the records of all servers that have stopped; `None` if there is none.
+/// Joins the records of all servers; `None` if no server has started.
 pub(crate) fn collect(folder: &Path) -> Result<Option<Record>> {
     let mut joined: Option<Record> = None;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
-        if path.extension().is_none_or(|extension| extension != "json") {
+        if path.extension().is_none_or(|extension| extension != START_MARK) {
             continue;
         }
 
-        let record: Record = serde_json::from_slice(&std::fs::read(path)?)?;
         let joined = joined.get_or_insert_default();
+        let record_path = path.with_extension(RECORD);
+        if !record_path.try_exists()? {
+            joined.is_incomplete = true;
+            continue;
+        }
+
+        let record: Record = serde_json::from_slice(&std::fs::read(record_path)?)?;
         joined.faults.extend(record.faults);
         joined.trace.extend(record.trace);
         for (exemption, count) in record.exempt_writes {
@@ -147,6 +165,10 @@ pub(crate) fn collect(folder: &Path) -> Result<Option<Record>> {
         joined.panic = joined.panic.take().or(record.panic);
     }
     Ok(joined)
+}
+
+fn own_file(folder: &Path, extension: &str) -> PathBuf {
+    folder.join(format!("{}.{extension}", std::process::id()))
 }
 
 fn make_links(folder: &Path) -> Result<()> {
@@ -170,4 +192,24 @@ fn make_link(link: &Path, target: &Path) -> Result<()> {
     }
     ensure!(link.symlink_metadata().is_err(), "{} exists already, and is not {}", link.display(), target.display());
     std::os::unix::fs::symlink(target, link).with_context(|| format!("create {}", link.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_killed_server_is_noticed_beside_one_that_has_stopped() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
+        let is_incomplete = || collect(folder).unwrap().map(|record| record.is_incomplete);
+        assert_eq!(is_incomplete(), None);
+
+        std::fs::write(own_file(folder, START_MARK), "").unwrap();
+        std::fs::write(own_file(folder, RECORD), serde_json::to_string(&Record::default()).unwrap()).unwrap();
+        assert_eq!(is_incomplete(), Some(false));
+
+        std::fs::write(folder.join("0").with_extension(START_MARK), "").unwrap();
+        assert_eq!(is_incomplete(), Some(true));
+    }
 }

@@ -114,6 +114,10 @@ impl Scene<'_> {
             run.faults = record.faults;
             run.trace = record.trace;
             run.exempt_writes = record.exempt_writes;
+            if record.is_incomplete && run.problem.is_none() {
+                let problem = "an API server of the suite was killed or still runs, so its faults are unknown";
+                run.problem = Some(problem.to_owned());
+            }
         } else if run.code == 0 {
             let problem = "the suite has started no API server of Mechi; does it set its own paths to the programs?";
             run.problem = Some(problem.to_owned());
