@@ -27,6 +27,8 @@ pub(super) struct Score {
     /// The number of tried plans with a fault that was not injected, because its step never occurred or was an envtest
     /// suite's own write.
     pub(super) missed: usize,
+    /// The single faults among them.
+    pub(super) missed_singles: usize,
 
     pub(super) bugs: usize,
     /// The number of findings that fail the search, including the bugs.
@@ -48,6 +50,7 @@ impl Score {
         if let [single] = plan {
             self.untried_singles.remove(single);
             self.tried_singles += 1;
+            self.missed_singles += usize::from(!run.has_injected(single));
         } else {
             self.tried_pairs += 1;
         }
@@ -81,13 +84,20 @@ impl Score {
         }
 
         let verdict = self.cases.iter().map(Case::verdict).max().unwrap_or(Verdict::Failed);
-        announce(match verdict {
-            Verdict::Passed if !self.untried_singles.is_empty() => "verdict: passed, but not all faults were tried",
-            Verdict::Passed => "verdict: passed",
-            Verdict::Suspicious => "verdict: suspicious",
-            Verdict::Failed => "verdict: failed",
-        });
+        announce(&format!("verdict: {}", self.describe(verdict)));
         Ok(verdict)
+    }
+
+    fn describe(&self, verdict: Verdict) -> &'static str {
+        let has_mostly_missed =
+            2 * self.missed > self.tried_singles + self.tried_pairs || 2 * self.missed_singles > self.tried_singles;
+        match verdict {
+            Verdict::Passed if has_mostly_missed => "passed, but most faults or pairs were not injected",
+            Verdict::Passed if !self.untried_singles.is_empty() => "passed, but not all faults were tried",
+            Verdict::Passed => "passed",
+            Verdict::Suspicious => "suspicious",
+            Verdict::Failed => "failed",
+        }
     }
 
     /// Judges what belongs to no single fault: the runs without faults, and whether the search has tested anything.
@@ -163,5 +173,27 @@ pub(super) fn why_missed(test: &Test) -> &'static str {
         "the write was the suite's own, or the run took another course"
     } else {
         "the run took another course"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mechi_apiserver::faults::{Injected, Kind};
+
+    #[test]
+    fn a_search_that_has_missed_most_faults_does_not_plainly_pass() {
+        let plan = [Fault { fault: Kind::Conflict, object: "a".to_owned(), nth: 1 }];
+        let hit = Run { faults: vec![Injected { fault: plan[0].clone(), step: String::new() }], ..Run::default() };
+
+        let mut score = Score::default();
+        score.count_run(&plan, &hit);
+        score.count_run(&plan, &Run::default());
+        assert_eq!(score.describe(Verdict::Passed), "passed");
+
+        // Injected pairs do not make up for single faults.
+        score.tried_pairs = 10;
+        score.count_run(&plan, &Run::default());
+        assert_eq!(score.describe(Verdict::Passed), "passed, but most faults or pairs were not injected");
     }
 }
