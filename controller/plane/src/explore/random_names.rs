@@ -2,7 +2,8 @@
 //!
 //! Programs name objects after uids, hashes or times. We recognize such a random word by its absence from some runs,
 //! and replace it with a wildcard to get a pattern. A pattern is kept only if it matches different names in two runs,
-//! so a fixed name that appears in only some runs is left unchanged.
+//! so a fixed name that appears in only some runs is left unchanged. The exception is a name that begins with a known
+//! `generateName`: a trace has such a name in full if the object was already deleted.
 
 use mechi_apiserver::faults::pattern::{self, RANDOM};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +36,9 @@ impl RandomNames {
             }
         }
 
-        instances.retain(|_, sets| sets.len() > 1);
+        let prefixes: BTreeSet<&str> = runs.iter().flatten().filter_map(|name| name.strip_suffix('*')).collect();
+        let is_generated = |pattern: &str| pattern.strip_suffix(RANDOM).is_some_and(|prefix| prefixes.contains(prefix));
+        instances.retain(|pattern, sets| sets.len() > 1 || is_generated(pattern));
         let mut patterns: Vec<String> = instances.into_keys().collect();
         patterns.sort_by_key(|pattern| pattern.matches(RANDOM).count());
         Self { stable: stable.into_iter().map(str::to_owned).collect(), patterns }

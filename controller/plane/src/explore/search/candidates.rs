@@ -3,7 +3,7 @@
 use crate::explore::random_names::RandomNames;
 use crate::limits::PARTNERS_MAX;
 use mechi_apiserver::faults::{Fault, Kind, Step, StepClass};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Faults with lower ranks are tried first. The rank grows by one for each earlier step that did the same thing to the
 /// same object, up to this limit.
@@ -95,6 +95,8 @@ impl<'a> Chooser<'a> {
     fn candidates(&self, steps: &[Step]) -> Vec<Candidate> {
         let mut counts = BTreeMap::new();
         let mut seen = BTreeSet::new();
+        // For each object, the penalties of the program's changes whose events have not arrived yet.
+        let mut unechoed = BTreeMap::<&str, VecDeque<usize>>::new();
         let mut candidates = Vec::new();
         for (position, step) in steps.iter().enumerate().filter(|(_, step)| step.nth > 0) {
             let count: &mut usize = counts.entry((&step.object, &step.what, step.is_change)).or_default();
@@ -103,11 +105,23 @@ impl<'a> Chooser<'a> {
 
             let is_idle = step.class() == Some(StepClass::Write) && !step.is_change;
             let penalty = repetitions.min(REPETITION_PENALTY_MAX) + if is_idle { IDLE_PENALTY } else { 0 };
+
+            let changes = unechoed.entry(step.object.as_str()).or_default();
+            if step.class() == Some(StepClass::Write) && step.is_change {
+                changes.push_back(penalty);
+            }
+            let echo_rank = if step.class() == Some(StepClass::Event) { changes.pop_front() } else { None };
+
             for kind in step.fits.iter().copied().filter(|kind| self.is_wanted(*kind, step, repetitions)) {
+                let rank = match echo_rank {
+                    // A program whose cache lacks its own write may do the work twice, as after a lost response.
+                    Some(rank) if kind == Kind::Delay => rank,
+                    _ => base_rank(kind, step) + penalty,
+                };
                 let fault = Fault { fault: kind, object: step.object.clone(), nth: step.nth };
                 // The servers of an envtest suite count separately, so a number can repeat.
                 if seen.insert(fault.clone()) {
-                    candidates.push(Candidate { fault, rank: base_rank(kind, step) + penalty, position });
+                    candidates.push(Candidate { fault, rank, position });
                 }
             }
         }
@@ -201,6 +215,21 @@ mod tests {
         let run = |name| [write("r//web-config", 1, true), write(name, 1, true)];
         let found = singles(&[Kind::Restart], &[&run("r//web-x7"), &run("r//web-k2p")]);
         assert_eq!(found, "restart1 of r//web-config, restart2 of r//web-{random}");
+    }
+
+    #[test]
+    fn a_generated_name_is_random_even_if_only_one_run_shows_it() {
+        let run = [write("r//pool-*", 1, true), write("r//pool-l7wf9", 1, false)];
+        let found = singles(&[Kind::Restart], &[&run[..1], &run]);
+        assert_eq!(found, "restart1 of r//pool-*, restart1 of r//pool-{random}");
+    }
+
+    #[test]
+    fn the_events_of_the_programs_own_writes_are_delayed_first() {
+        let event = |nth| Step { nth, fits: vec![Kind::Delay], ..Step::new(Source::Event, "MODIFIED", "a") };
+        let patch = Step { what: "patch".to_owned(), ..write("a", 1, true) };
+        let run = [event(1), patch, write("a", 2, true), event(2), event(3), event(4)];
+        assert_eq!(singles(&[Kind::Delay], &[&run]), "delay2 of a, delay3 of a, delay1 of a, delay4 of a");
     }
 
     #[test]
