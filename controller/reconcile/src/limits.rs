@@ -12,8 +12,8 @@ pub(crate) const JOB_BACKOFF_SECONDS: i64 = 10;
 /// The longest wait of a Job after a failed pod.
 pub(crate) const JOB_BACKOFF_SECONDS_MAX: i64 = 600;
 
-/// The age at which an ended pod of a StatefulSet or DaemonSet is replaced, so that a node which rejects it causes no
-/// busy loop.
+/// The minimum age of an ended StatefulSet or DaemonSet pod before it is replaced. This prevents a busy loop when a
+/// node rejects every new pod.
 pub(crate) const REPLACE_AFTER_SECONDS: i64 = 10;
 
 /// The most endpoints in one EndpointSlice. Further endpoints go into another slice.

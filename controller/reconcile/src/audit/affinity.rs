@@ -94,7 +94,7 @@ impl AntiAffinities {
     fn check_bind(&self, cache: &Cache, bind: &Bind<'_>, violations: &mut Violations) {
         let bound = bind.bound;
 
-        // A pod without terms can only conflict with those that have some.
+        // A pod without anti-affinity terms can only conflict with pods that have such terms.
         let candidates: Vec<&ObjectKey> = if self.terms_by_pod.contains_key(bound.key) {
             cache.keys(Kind::Pod).map(|(key, _)| key).collect()
         } else {

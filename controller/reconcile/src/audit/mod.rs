@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | S0, S1, S4, S7, S8, S14 | the life of a single object | `objects` |
 //! | S2, S3 | binds fit their node, and come from the leader | `binds` |
-//! | S4, S5, S6 | ReplicaSets and Deployments have no pod too many | `replicas` |
+//! | S4, S5, S6 | ReplicaSets and Deployments never have too many pods | `replicas` |
 //! | S6 | a rollout keeps enough pods ready | `rollouts` |
 //! | S12 | evictions from lost nodes | `nodes` |
 //! | S13 | preemptions | `preemptions` |
@@ -89,7 +89,7 @@ impl std::fmt::Display for Finding {
 pub struct Auditor {
     cache: Cache,
     findings: Vec<Finding>,
-    /// The number of findings beyond the bound.
+    /// The number of findings dropped because `findings` was full.
     omitted_findings: usize,
     checked_revisions: u64,
     checked_changes: u64,

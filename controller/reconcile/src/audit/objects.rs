@@ -4,8 +4,8 @@
 //! - S1: a pod is created without a node, and never leaves the node that it is bound to.
 //! - S4: an object is created in an active namespace, and not for a terminating CRD.
 //! - S7: an object with finalizers is marked as terminating before it is removed, and the mark is never cleared.
-//! - S8: `generation` rises with the spec, and otherwise only with a Deployment's annotations. `observedGeneration`
-//!   never falls, and never exceeds it.
+//! - S8: `generation` rises exactly when the spec changes; a Deployment's may also rise when its annotations change.
+//!   `observedGeneration` never falls, and never exceeds `generation`.
 //! - S14: a namespace or a CRD is removed only after all its objects.
 
 use super::violations::{Violations, created_object, earlier_state};
@@ -115,8 +115,8 @@ pub(super) fn check_generation(change: &Change, violations: &mut Violations) {
     let generation = new_meta.generation;
 
     let has_risen = generation > old_meta.generation;
-    let is_annotated = matches!(new, Object::Deployment(_)) && old_meta.annotations != new_meta.annotations;
-    let is_right = if is_spec_changed { has_risen } else { !has_risen || is_annotated };
+    let has_new_annotations = matches!(new, Object::Deployment(_)) && old_meta.annotations != new_meta.annotations;
+    let is_right = if is_spec_changed { has_risen } else { !has_risen || has_new_annotations };
     if !is_right {
         let verb = if is_spec_changed { "changes" } else { "stays" };
         let text = format!("spec {verb} and generation goes from {} to {generation}", old_meta.generation);
@@ -131,8 +131,8 @@ pub(super) fn check_generation(change: &Change, violations: &mut Violations) {
 
 /// `None` for kinds other than ReplicaSets and Deployments.
 fn is_spec_changed(old: &Object, new: &Object) -> Option<bool> {
-    // An earlier version of Mechi may have stored the object with fewer defaults. The first comparison saves the
-    // copies.
+    // An earlier version of Mechi may have stored the object with fewer defaults. Filling them in needs copies, so
+    // compare the stored specs first.
     match (old, new) {
         (Object::ReplicaSet(old), Object::ReplicaSet(new)) => {
             Some(old.spec != new.spec && with_defaults(old).spec != with_defaults(new).spec)

@@ -19,7 +19,7 @@ use mechi_model::types::resource::Resource as _;
 use mechi_model::types::workload::{Deployment, ReplicaSet};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The annotation with the size of the Deployment for which a ReplicaSet was last scaled.
+/// The annotation that records the Deployment's `replicas` at the time when a ReplicaSet was last scaled.
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
 /// What the check remembers of all Deployments.
@@ -51,7 +51,7 @@ struct Baseline {
 
 /// What one revision has done to a Deployment.
 #[derive(Clone, Copy, Debug, Default)]
-struct Effect {
+struct Impact {
     /// The ready pods that a ReplicaSet has deleted.
     deleted: i64,
     /// The ready pods that were lost in another way.
@@ -96,8 +96,8 @@ impl Rollouts {
             }
         }
 
-        for (key, effect) in effects_by_deployment(cache, changes) {
-            self.check_deployment(cache, key, effect, violations);
+        for (key, impact) in impacts_by_deployment(cache, changes) {
+            self.check_deployment(cache, key, impact, violations);
         }
     }
 
@@ -115,7 +115,7 @@ impl Rollouts {
         }
     }
 
-    fn check_deployment(&mut self, cache: &Cache, key: ObjectKey, effect: Effect, violations: &mut Violations) {
+    fn check_deployment(&mut self, cache: &Cache, key: ObjectKey, impact: Impact, violations: &mut Violations) {
         let former_baseline = self.baselines.remove(&key);
         let Some(deployment) = cache.get::<Deployment>(key.namespace(), key.name()) else { return };
         let created = deployment.created;
@@ -131,13 +131,13 @@ impl Rollouts {
             is_void: true,
         });
         baseline.floor = baseline.floor.min(ready_min);
-        baseline.lost += effect.lost;
-        baseline.is_void |= effect.voids_baseline;
+        baseline.lost += impact.lost;
+        baseline.is_void |= impact.voids_baseline;
 
-        if effect.deleted > 0 && !baseline.is_void && ready < baseline.floor - baseline.lost {
+        if impact.deleted > 0 && !baseline.is_void && ready < baseline.floor - baseline.lost {
             let text = format!(
                 "{} ready pods are deleted, which leaves {ready}; {} must stay, and {} were lost otherwise",
-                effect.deleted, baseline.floor, baseline.lost
+                impact.deleted, baseline.floor, baseline.lost
             );
             violations.report("S6", &deployment.key(), text);
         }
@@ -177,7 +177,7 @@ struct Census {
 }
 
 /// The Deployments that a revision concerns, and what it has done to each.
-fn effects_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey, Effect> {
+fn impacts_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey, Impact> {
     // The ReplicaSet controller rewrites the ReplicaSet in the revision that deletes a pod. That distinguishes its
     // deletions from all others.
     let written_sets: BTreeSet<&str> = changes
@@ -187,38 +187,38 @@ fn effects_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey
         .map(|set| set.metadata.uid.as_str())
         .collect();
 
-    let mut effects = BTreeMap::<ObjectKey, Effect>::new();
+    let mut impacts = BTreeMap::<ObjectKey, Impact>::new();
     for change in &changes.objects {
         match change.key.kind {
             Kind::Pod => {
                 let Some(deployment) = deployment_of_pod(cache, change) else { continue };
-                let effect = effects.entry(deployment).or_default();
+                let impact = impacts.entry(deployment).or_default();
                 let Some(replica) = formerly_ready_replica(change) else { continue };
 
                 let is_deleted = change.new.as_ref().and_then(Object::meta).is_none_or(|meta| meta.is_terminating());
                 if is_deleted && written_sets.contains(replica.set_uid) {
-                    effect.deleted += 1;
+                    impact.deleted += 1;
                 } else {
-                    effect.lost += 1;
+                    impact.lost += 1;
                 }
             }
             Kind::ReplicaSet => {
                 let is_gone_or_moved = is_removed_or_reassigned(change);
                 for set in change.old.iter().chain(&change.new).filter_map(ReplicaSet::of) {
                     if let Some(deployment) = deployment_of_set(set) {
-                        effects.entry(deployment).or_default().voids_baseline |= is_gone_or_moved;
+                        impacts.entry(deployment).or_default().voids_baseline |= is_gone_or_moved;
                     }
                 }
             }
             Kind::Deployment => {
                 let size = |state: &Option<Object>| Some(Deployment::of(state.as_ref()?)?.desired_replicas());
                 let is_scaled = size(&change.old) != size(&change.new);
-                effects.entry(change.key.clone()).or_default().voids_baseline |= is_scaled;
+                impacts.entry(change.key.clone()).or_default().voids_baseline |= is_scaled;
             }
             Kind::Node | Kind::Namespace => {}
         }
     }
-    effects
+    impacts
 }
 
 /// Whether a change removes an object, or gives it another controller.

@@ -96,9 +96,9 @@ fn check_identity_not_taken(change: AnyChange<'_>) -> Result<(), String> {
     let Some(new) = change.new.and_then(Any::meta) else { return Ok(()) };
     let Some(old) = change.old.and_then(Any::typed::<Pod>) else { return Ok(()) };
 
-    let is_of_set = new.controller().is_some_and(|controller| controller.kind == "StatefulSet");
+    let belongs_to_stateful_set = new.controller().is_some_and(|controller| controller.kind == "StatefulSet");
     let is_overwritten = change.added().is_none() && old.metadata.uid != new.uid;
-    if is_of_set && is_overwritten {
+    if belongs_to_stateful_set && is_overwritten {
         return Err(format!("it takes the identity of {}, which was not deleted", old.metadata.uid));
     }
     Ok(())

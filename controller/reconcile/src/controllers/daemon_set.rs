@@ -98,11 +98,11 @@ struct TargetNode<'a> {
     name: &'a str,
     /// Whether it has any pod, even a terminating one.
     has_pod: bool,
-    /// Whether a pod has ended there, and still exists.
+    /// Whether the node has a pod that has ended but is not yet removed.
     has_ended_pod: bool,
-    /// The active pod of the newest revision that stays there.
+    /// The active pod to keep on the node, if it has the newest revision.
     new_pod: Option<&'a Pod>,
-    /// The active pod of another revision that stays there. A node has both pods only during a surge.
+    /// The active pod to keep on the node, if it has an older revision. A node has both pods only during a surge.
     old_pod: Option<&'a Pod>,
 }
 

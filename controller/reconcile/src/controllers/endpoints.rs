@@ -268,7 +268,8 @@ fn desired_slices(step: &Step<'_>, manager: &str, groups: &Groups) -> BTreeMap<S
     slices
 }
 
-/// The name of a group's slice at this position. It does not depend on the endpoints, or on the controller.
+/// The name of a group's slice at this position. Every replica derives the same name, whichever endpoints the slice
+/// holds.
 fn slice_name(service: View<'_>, group: &GroupKey, position: usize) -> String {
     let identity = format!("{} {} {} {position}", service.meta.uid, group.address_type, group.ports_text);
     format!("{}-{}", service.name(), letters(mix(fnv(identity.bytes())), 8))

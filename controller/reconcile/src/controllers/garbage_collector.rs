@@ -117,8 +117,8 @@ impl Subject<'_> {
             let Some(dependent) = self.cache.any(key).and_then(Any::meta) else { continue };
 
             for reference in dependent.owner_references.iter().filter(|reference| reference.uid == self.meta.uid) {
-                // A reference may have the object's uid with another name, kind or namespace. A change of such a
-                // dependent does not queue the object, so the collector has to poll.
+                // A reference may match this object's uid but not its name, kind or namespace. Changes to such a
+                // dependent do not requeue this object, so the collector has to poll.
                 let names_object = self.cache.owner_key(reference, key.namespace()).as_ref() == Some(self.key);
                 if reference.block_owner_deletion {
                     return if names_object { Progress::AwaitTrigger } else { Progress::Poll };
@@ -273,7 +273,8 @@ impl Subject<'_> {
     }
 }
 
-/// Whether the collector will still act on an object's owners: it is not terminating, and they can all be looked up.
+/// Whether the collector would act if this object lost an owner. That requires that the object is not terminating, and
+/// that the kinds of all its owners are known.
 fn is_collectable(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta) -> bool {
     let can_look_up = |reference| cache.owner_key(reference, key.namespace()).is_some();
     !meta.is_terminating() && meta.owner_references.iter().all(can_look_up)

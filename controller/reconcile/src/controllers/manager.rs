@@ -45,8 +45,8 @@ impl Controller {
     }
 
     /// See [`Reconciler::reconcile`].
-    pub fn reconcile(self, cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
-        self.reconciler().reconcile(cache, key, now, rests_until_ms)
+    pub fn reconcile(self, cache: &Cache, key: &ObjectKey, now: Now, evictions_from_ms: u64) -> Plan {
+        self.reconciler().reconcile(cache, key, now, evictions_from_ms)
     }
 }
 

@@ -93,7 +93,7 @@ impl Plan {
 /// An event that a controller reports, before it is recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The object; by default the one that was reconciled.
+    /// The object that the event is about; `None` means the reconciled object.
     pub about: Option<InvolvedObject>,
     /// Whether its type is Warning.
     pub is_warning: bool,

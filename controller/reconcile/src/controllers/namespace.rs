@@ -5,9 +5,9 @@
 //!
 //! # Stale caches and crashes
 //!
-//! Every creation guards the version of its namespace, so nothing is created once a namespace is terminating. A cache
-//! that shows it terminating and empty is therefore right, however old it is. The finalizer is removed last, so the
-//! deletion resumes after a crash.
+//! Every creation guards the version of its namespace, so nothing is created once a namespace is terminating. So if
+//! even a stale cache shows a namespace as terminating and empty, it really is empty. The finalizer is removed last, so
+//! the deletion resumes after a crash.
 
 use super::{Now, Plan};
 use mechi_model::cache::Cache;
@@ -55,7 +55,7 @@ fn delete_contents(cache: &Cache, namespace: &ObjectKey, now: Now) -> Option<Txn
     }
 }
 
-/// Reports in the conditions what remains, and removes the finalizer once nothing does.
+/// Lists the remaining objects in the namespace's conditions, and removes the finalizer once none is left.
 fn finalize(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
     let remainder = Remainder::of(cache, key.name());
 

@@ -65,8 +65,8 @@ pub(crate) fn controlled<'a>(cache: &'a Cache, owner: View<'a>) -> impl Iterator
     })
 }
 
-/// Guards the pods that remain after a deletion, which is safe only if they have not changed. If there are too many for
-/// one transaction, it guards none, and the controller trusts its cache.
+/// Guards the pods that a deletion leaves in place. The deletion is safe only if they have not changed. If there are
+/// too many for one transaction, it guards none, and the controller trusts its cache.
 ///
 /// The guards compare versions, since a pod that terminates, fails or is no longer ready still exists.
 pub(super) fn guard_remaining(remaining: &[&Stored<Pod>]) -> Txn {

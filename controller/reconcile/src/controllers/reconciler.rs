@@ -60,14 +60,14 @@ reconcilers! {
 impl Reconciler {
     /// Reconciles a key.
     ///
-    /// Only the node controller uses `rests_until_ms`: see [`node::reconcile`].
-    pub fn reconcile(self, cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
+    /// `evictions_from_ms` is the time until which evictions are paused. Only [`node::reconcile`] uses it.
+    pub fn reconcile(self, cache: &Cache, key: &ObjectKey, now: Now, evictions_from_ms: u64) -> Plan {
         let reconcile = match self {
             Self::ReplicaSet => replica_set::reconcile,
             Self::Deployment => deployment::reconcile,
             Self::Namespace => namespace::reconcile,
             Self::Collector => garbage_collector::reconcile,
-            Self::Node => return node::reconcile(cache, key, now, rests_until_ms),
+            Self::Node => return node::reconcile(cache, key, now, evictions_from_ms),
             Self::Job => job::reconcile,
             Self::CronJob => cron_job::reconcile,
             Self::StatefulSet => stateful_set::reconcile,

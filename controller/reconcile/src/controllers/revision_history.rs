@@ -33,7 +33,7 @@ impl<'a> History<'a> {
     /// Returns the owner's history if it is up to date. If not, it adds the next write that is needed to the step, and
     /// returns `None`. It also returns `None` if the step has other writes already, such as the adoption of pods.
     ///
-    /// A new revision gets its hash as the label `hash_label`.
+    /// `hash_label` names the label in which a new revision stores its hash.
     pub(super) fn sync(step: &mut Step<'a>, hash_label: &str) -> Option<Self> {
         let owner = step.owner;
         adopt_orphans(step);

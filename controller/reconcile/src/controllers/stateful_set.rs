@@ -55,7 +55,7 @@ fn reconcile_set(step: &mut Step<'_>) {
     history.trim(step, |revision| set.uses_revision(revision.name()));
 }
 
-/// The number at the end of a pod's name, if the set would give it that name.
+/// Parses the ordinal from a pod name of the form `<set_name>-<ordinal>`.
 pub(crate) fn ordinal(set_name: &str, pod: &Pod) -> Option<i64> {
     let digits = pod.metadata.name.strip_prefix(set_name)?.strip_prefix('-')?;
     let number: u32 = digits.parse().ok()?;
@@ -87,7 +87,7 @@ enum Phase {
 
 /// The state of one desired ordinal after this step.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ordinal {
+enum OrdinalState {
     Available,
     /// Its pod is not available yet, or is being replaced.
     Pending,
@@ -139,40 +139,40 @@ impl<'a> StatefulSet<'a> {
                 Some(pod) => self.maintain_pod(step, ordinal, pod),
                 None => self.create_pod(step, ordinal),
             };
-            if state == Ordinal::NotCreated || (state == Ordinal::Pending && self.is_ordered()) {
+            if state == OrdinalState::NotCreated || (state == OrdinalState::Pending && self.is_ordered()) {
                 return Phase::Blocked;
             }
         }
         Phase::Done
     }
 
-    fn create_pod(&self, step: &mut Step<'_>, ordinal: i64) -> Ordinal {
+    fn create_pod(&self, step: &mut Step<'_>, ordinal: i64) -> OrdinalState {
         if self.has_leaving_claim(step, ordinal) {
             // The removal of the claim does not queue the set, so check again later.
             step.plan.requeue_at(step.now.ms + FINALIZER_RECHECK_MS);
-            return Ordinal::Pending;
+            return OrdinalState::Pending;
         }
 
         let is_created = self.create_claims(step, ordinal) && step.create_pod(self.new_pod(step, ordinal));
-        if is_created { Ordinal::Pending } else { Ordinal::NotCreated }
+        if is_created { OrdinalState::Pending } else { OrdinalState::NotCreated }
     }
 
-    fn maintain_pod(&self, step: &mut Step<'_>, ordinal: i64, pod: &Pod) -> Ordinal {
+    fn maintain_pod(&self, step: &mut Step<'_>, ordinal: i64, pod: &Pod) -> OrdinalState {
         if pod.metadata.is_terminating() {
-            return Ordinal::Pending;
+            return OrdinalState::Pending;
         }
         if pod.has_ended() {
             if step.has_reached(replaceable_from(pod)) {
                 step.delete_pod(pod);
             }
-            return Ordinal::Pending;
+            return OrdinalState::Pending;
         }
 
         // Recreate any missing claim of an unbound pod, which could otherwise never be scheduled.
         if pod.spec.node_name.is_empty() {
             self.create_claims(step, ordinal);
         }
-        if step.is_available(pod) { Ordinal::Available } else { Ordinal::Pending }
+        if step.is_available(pod) { OrdinalState::Available } else { OrdinalState::Pending }
     }
 
     /// Deletes surplus pods, the highest first.
@@ -344,8 +344,8 @@ impl StatefulSet<'_> {
         true
     }
 
-    /// Makes the set own its claims if the retention policy says to delete them with the set, which the garbage
-    /// collector then does. Otherwise it releases them.
+    /// Adopts the claims if the retention policy deletes them with the set, and otherwise releases them. The garbage
+    /// collector deletes adopted claims once the set is gone.
     fn sync_claim_owners(&self, step: &mut Step<'_>) {
         if self.deletes_claims("whenDeleted") {
             self.adopt_claims(step);

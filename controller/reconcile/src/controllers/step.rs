@@ -52,8 +52,8 @@ enum UnchangedOwner {
 }
 
 impl<'a> Step<'a> {
-    /// Calls `reconcile` for the object at `key`, and returns its writes as a plan, with the object as their lock. The
-    /// plan is empty if the object is gone or cannot be parsed.
+    /// Calls `reconcile` for the object at `key`, and returns the collected writes as a plan. Any write also rewrites
+    /// the object, making it a lock. The plan is empty if the object is gone or cannot be parsed.
     pub(super) fn locking(cache: &'a Cache, key: &ObjectKey, now: Now, reconcile: impl FnOnce(&mut Self)) -> Plan {
         let Some(mut step) = Self::begin(cache, key, now) else { return Plan::default() };
         reconcile(&mut step);
@@ -94,7 +94,7 @@ impl<'a> Step<'a> {
         match Change::of(&resource, &old, &updated_owner).txn(&resource, updated_owner) {
             Ok(owner_write) => plan.txns.push(txn.and(owner_write)),
             Err(status) => {
-                // Nothing is written, so the events would be false.
+                // Drop the events, since they describe writes that will not happen.
                 plan.notes.clear();
                 plan.warn("FailedUpdate", status.message);
             }
@@ -182,7 +182,8 @@ impl Step<'_> {
         let seed = fnv(self.owner.meta.uid.bytes()) as i64;
         let name = |round| generated(prefix, attempt(seed, self.owner.modified, position + round * REPLICA_BATCH_MAX));
         let is_free = |name: &String| self.cache.get::<Pod>(self.owner.key.namespace(), name).is_none();
-        // If all these names are taken, return an untested one. The creation reports it if that is taken, too.
+        // If all these names are taken, return one more without checking it. `create` reports an error if it is taken,
+        // too.
         (1..REPLICA_BATCH_MAX).map(name).find(is_free).unwrap_or_else(|| name(0))
     }
 }
@@ -230,7 +231,7 @@ impl Step<'_> {
         }
 
         object.set("metadata.namespace", namespace);
-        match self.creation(resource, object) {
+        match self.creation_txn(resource, object) {
             Ok(txn) => self.add(txn),
             Err(message) => {
                 self.creation_failed(&message);
@@ -240,7 +241,7 @@ impl Step<'_> {
     }
 
     /// The transaction that creates an object, or the reason why the API server would refuse it.
-    fn creation(&self, resource: &str, mut object: Value) -> Result<Txn, String> {
+    fn creation_txn(&self, resource: &str, mut object: Value) -> Result<Txn, String> {
         let key = ObjectKey::of_resource(resource, self.owner.key.namespace(), object.name());
         if self.cache.any(&key).is_some() {
             return Err(format!("{resource} {:?} already exists", object.name()));
@@ -306,8 +307,8 @@ impl Step<'_> {
         }
     }
 
-    /// Adopts the pods without a controller that belong to the owner, and releases its pods that no longer do. A pod
-    /// belongs to the owner if the selector matches it and `is_member` accepts it.
+    /// Adopts orphaned pods that match, and releases owned pods that no longer match. A pod matches if both the owner's
+    /// selector and `is_member` accept it.
     pub(super) fn claim_pods(&mut self, is_member: impl Fn(&Pod) -> bool) {
         let owner = self.owner;
         let Some(selector) = fields::selector(&owner) else { return };

@@ -102,13 +102,14 @@ pub struct Recorder {
 #[derive(Clone, Debug)]
 struct KnownEvent {
     event: EventObject,
-    /// The revision of its last write. It is 0 if the store does not have it, as for any missing key.
+    /// The revision of its last write. It is 0 if the event is not in the store.
     modified: Revision,
     /// Whether it is in the queue of waiting events.
     is_waiting: bool,
     /// How many times writing its present state has failed.
     failed_writes: usize,
-    /// The recorder's `report_count` at its last report.
+    /// The recorder's `report_count` when this event was last reported. The events with the lowest values are forgotten
+    /// first.
     last_report: u64,
 }
 
@@ -238,8 +239,8 @@ impl Recorder {
         }
         self.awaits_response = true;
 
-        // A lease takes new events for `EVENT_LEASE_MS`. Its TTL is longer by that time, so that even its last event
-        // lives for the full `EVENT_TTL_MS`.
+        // New events are attached to the same lease for `EVENT_LEASE_MS`. We add that time to the TTL, so that even the
+        // last of them lives for the full `EVENT_TTL_MS`.
         match self.lease {
             Some(lease) if now_ms < lease.requested_ms + EVENT_LEASE_MS => {
                 Some(Request::Write(self.take_batch(lease.id)))

@@ -103,7 +103,8 @@ impl Attempt<'_> {
         let table = &self.cache.table;
 
         // A node is idle if no transaction is in flight to it. A pod without preferences takes the best idle node. A
-        // pod with preferences waits for its best node, so that the timing of responses cannot override them.
+        // pod with preferences waits until its best node is idle, so that its placement does not depend on response
+        // times.
         if points.is_empty() {
             nodes.retain(|&node| table.is_idle(node));
         }
@@ -188,8 +189,8 @@ impl Attempt<'_> {
         self.mark_unschedulable(message, helpful_changes, wait.nomination)
     }
 
-    /// Writes to the pod's status why it waits, and sets it aside until a change of a kind in the bit set
-    /// `helpful_changes` happens.
+    /// Writes to the pod's status why it waits, and sets it aside. `helpful_changes` is a bit set of the kinds of
+    /// changes after which the pod is tried again.
     fn mark_unschedulable(self, message: String, helpful_changes: u8, nomination: Nomination) -> ControlFlow<()> {
         let pending = self.pending;
         let condition = unschedulable(message);

@@ -96,10 +96,10 @@ impl Batch {
         if self.purpose == Purpose::Binds && !self.node_versions.is_empty() {
             let unchanged = |key: &'static str| Guard::Version { key: key.into(), version: cache.binds_version(key) };
             txn = if self.spans_nodes {
-                // As the lock's writer, it conflicts with all other binds.
+                // Take the write lock: this batch conflicts with all other binds.
                 txn.guard(unchanged(ALL_BINDS)).put(ALL_BINDS, "").put(SPANNING_BINDS, "")
             } else {
-                // As a reader, it conflicts only with writers.
+                // Take the read lock: this batch conflicts only with batches that span nodes.
                 txn.guard(unchanged(SPANNING_BINDS)).put(ALL_BINDS, "")
             };
         }

@@ -70,7 +70,7 @@ impl Scheduler {
 
         let response = match answer {
             Err(Error::Unknown(_)) => {
-                // A repetition is safe: if the first one was committed, its own writes make the guards fail.
+                // Resending is safe: if the first attempt was committed, its own writes make the guards fail.
                 self.counters.failed += 1;
                 let txn = in_flight.batch.txn.clone();
                 self.in_flight.insert(id, in_flight);

@@ -21,11 +21,11 @@
 //! pod there. A prediction would not be safe. If the first of two binds is lost, and another writer changes the
 //! allocation key, the second bind finds the predicted version without knowing of the change.
 //!
-//! A hard constraint that spans nodes, such as an anti-affinity in a zone, depends on the binds to all nodes. Two keys
-//! order the binds like a readers-writer lock: every bind rewrites `ALL_BINDS`, and the bind of a pod with such a
-//! constraint also rewrites `SPANNING_BINDS`. A transaction with such a pod compares `ALL_BINDS`, so it fails if the
-//! scheduler has missed any bind. Other transactions compare `SPANNING_BINDS`, so they fail if it has missed a new
-//! anti-affinity. To avoid refusals, a transaction with such a pod is the only one in flight.
+//! A hard constraint that spans nodes, such as an anti-affinity in a zone, depends on the binds to all nodes. We call a
+//! bind with such a constraint *spanning*. Two keys act as a readers-writer lock: every bind rewrites `ALL_BINDS`, and
+//! a spanning bind also rewrites `SPANNING_BINDS`. A spanning bind compares `ALL_BINDS`, so it fails if the scheduler
+//! has missed any bind. Other binds compare `SPANNING_BINDS`, so they fail if the scheduler has missed a new
+//! anti-affinity. To avoid refusals, no other bind is in flight together with a spanning one.
 
 // What the scheduler knows.
 pub mod amounts;
@@ -140,7 +140,7 @@ pub struct Scheduler {
     next_id: u64,
     /// The number of unfinished transactions of each node that has any.
     in_flight_by_node: BTreeMap<String, usize>,
-    /// For each node, the revision that the cache must reach before its allocation version can be trusted again.
+    /// For each node, the revision that the cache must reach before the node's allocation version can be trusted again.
     version_valid_from: BTreeMap<String, Revision>,
     /// A preemption whose victims are being read. There is one at a time, and no pod is placed meanwhile.
     preemption: Option<Preemption>,

@@ -82,14 +82,14 @@ pub(crate) struct Term {
     namespace_selector: Selector,
 }
 
-/// What a term asks of the pods that it selects.
+/// How the pods that a term selects affect the placement of the pod that has the term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Effect {
-    /// One must be in the pod's domain.
+    /// The domain must contain a selected pod.
     Attracts,
-    /// None may be in the pod's domain.
+    /// The domain must contain no selected pod.
     Repels,
-    /// Each adds this weight to its domain. It is negative for an anti-affinity.
+    /// Each selected pod adds this weight to its domain's score. The weight is negative for an anti-affinity.
     Weighs(i64),
 }
 

@@ -57,7 +57,7 @@ enum Position {
 #[derive(Clone, Debug, Default)]
 pub struct Queues {
     pods: BTreeMap<ObjectKey, Waiting>,
-    active: BTreeSet<Turn>,
+    active: BTreeSet<ActiveEntry>,
     backoff: BTreeSet<Timer>,
     unschedulable: BTreeSet<Timer>,
     /// For each pod in flight, the kinds of changes since it was taken.
@@ -66,7 +66,7 @@ pub struct Queues {
 
 /// A pod in the active queue. The highest priority comes first, and then the oldest pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
+struct ActiveEntry {
     priority: Reverse<i32>,
     created: Revision,
     key: ObjectKey,
@@ -116,8 +116,8 @@ impl Queues {
         self.move_to(key, Position::Active);
     }
 
-    /// Sets aside a pod that is in flight, until a change of a kind in the bit set `helps` happens. If `helps` is 0, or
-    /// such a change has happened since the pod was taken, the pod waits only for its backoff.
+    /// Moves a pod in flight to the unschedulable queue. `helps` is a bit set of the kinds of changes that it waits
+    /// for. If `helps` is 0, or such a change has happened since the pod was taken, the pod waits only for its backoff.
     pub fn mark_unschedulable(&mut self, key: &ObjectKey, helps: u8, now_ms: u64) {
         let missed_changes = self.missed_changes.remove(key).unwrap_or(0);
         let Some(waiting) = self.pods.get_mut(key) else { return };
@@ -190,12 +190,13 @@ impl Queues {
     fn move_to(&mut self, key: &ObjectKey, position: Position) {
         let Some(waiting) = self.pods.get_mut(key) else { return };
         let former_position = std::mem::replace(&mut waiting.position, position);
-        let turn = Turn { priority: Reverse(waiting.priority), created: waiting.created, key: key.clone() };
+        let active_entry =
+            ActiveEntry { priority: Reverse(waiting.priority), created: waiting.created, key: key.clone() };
         let timer = |due_ms| Timer { due_ms, key: key.clone() };
 
         let was_there = match former_position {
             Position::InFlight => true,
-            Position::Active => self.active.remove(&turn),
+            Position::Active => self.active.remove(&active_entry),
             Position::Backoff { until_ms } => self.backoff.remove(&timer(until_ms)),
             Position::Unschedulable { until_ms, .. } => self.unschedulable.remove(&timer(until_ms)),
         };
@@ -203,7 +204,7 @@ impl Queues {
 
         let is_new_there = match position {
             Position::InFlight => true,
-            Position::Active => self.active.insert(turn),
+            Position::Active => self.active.insert(active_entry),
             Position::Backoff { until_ms } => self.backoff.insert(timer(until_ms)),
             Position::Unschedulable { until_ms, .. } => self.unschedulable.insert(timer(until_ms)),
         };

@@ -22,7 +22,7 @@ pub(super) enum Strictness {
 pub(super) struct Spread {
     pub(super) selected: SelectedPods,
     pub(super) domains: Arc<Domains>,
-    /// The pods of each domain, with the nominated ones and without the terminating ones.
+    /// The number of selected pods in each domain. Nominated pods count, but terminating ones do not.
     pub(super) counts: Vec<i64>,
     /// The most pods that a domain may already contain and still accept the new pod.
     pub(super) count_max: i64,

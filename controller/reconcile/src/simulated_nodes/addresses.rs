@@ -22,7 +22,8 @@ const NETWORK: u32 = Ipv4Addr::new(240, 0, 0, 0).to_bits();
 /// The host bits of an address in the network.
 const HOST_MASK: u32 = u32::MAX >> 5;
 
-/// The creation revision of a node that is not stored yet. It is younger than every stored object.
+/// Stands in for the creation revision of a node that is not stored yet, so that the node counts as the youngest
+/// object.
 pub(super) const UNREGISTERED: Revision = Revision::MAX;
 
 /// All addresses in use: those in the cache, including other fleets', and those that this fleet has chosen but not yet
@@ -71,7 +72,7 @@ impl Addresses {
         Some(second_oldest.key.clone())
     }
 
-    /// Whether an object has to give up the address that it shows, since an older one has it.
+    /// Whether an older object also has `address`, in which case the object at `key` needs a new one.
     pub(super) fn has_older_holder(&self, key: &ObjectKey, address: Ipv4Addr) -> bool {
         self.holders.get(&address).and_then(BTreeSet::first).is_some_and(|oldest| oldest.key != *key)
     }

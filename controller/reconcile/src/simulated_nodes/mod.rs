@@ -139,7 +139,7 @@ struct SimulatedNode {
     /// The group of nodes with which it shares a lease.
     group: usize,
     is_registered: bool,
-    /// Whether the fleet has given the node its labels and address. It does so only once, so that a user can change
+    /// Whether the node's labels and address have been set. The fleet sets them only once, so that a user can change
     /// them afterwards.
     is_adopted: bool,
     renewals: RenewalSchedule,

@@ -77,7 +77,7 @@ fn assign_addresses(pod: &mut Pod, created: Revision, cache: &Cache, addresses: 
         addresses.assign(&pod.key(), created).to_string()
     };
 
-    // The API server derives the lists from the single addresses.
+    // The API server derives these lists from `podIP` and `hostIP`.
     pod.status.extra.retain(|name, _| name != "podIPs" && name != "hostIPs");
 }
 

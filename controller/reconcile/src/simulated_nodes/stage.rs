@@ -33,7 +33,7 @@ pub(super) enum Stage {
     Fail,
     /// The containers end, and will be restarted.
     Crash,
-    /// The containers of a terminating pod end, and a finalizer's controller needs to see how.
+    /// The containers of a terminating pod exit. The result is written to its status, because a finalizer needs it.
     Terminate,
     /// The containers of a terminating pod have stopped, so the pod may go.
     ConfirmDeletion,
@@ -42,7 +42,7 @@ pub(super) enum Stage {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NextStage {
     pub(super) stage: Stage,
-    /// The time since the stage before.
+    /// How long after the previous stage this one begins.
     pub(super) delay_ms: u64,
 }
 

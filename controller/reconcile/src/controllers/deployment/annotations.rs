@@ -85,7 +85,7 @@ fn inheritable(deployment: &Deployment) -> impl Iterator<Item = (&String, &Strin
     deployment.metadata.annotations.iter().filter(|(name, _)| !NOT_INHERITED.contains(&name.as_str()))
 }
 
-/// Records in a ReplicaSet the size of the Deployment for which it is scaled. That lets a later step tell a change of
+/// Records the Deployment's current size in a ReplicaSet that is being scaled. That lets a later step tell a change of
 /// `replicas` from a rollout, and scale the ReplicaSet in proportion.
 pub(super) fn record_deployment_size(set: &mut ReplicaSet, deployment: &Deployment) {
     let desired = deployment.desired_replicas();

@@ -100,8 +100,7 @@ impl<'a> RolloutStep<'a> {
         self.resize(&strategy::next_sizes(self.cache, self.sets, self.deployment));
     }
 
-    /// Adopts the ReplicaSets without a controller that the selector matches, and releases those that it no longer
-    /// matches.
+    /// Adopts orphaned ReplicaSets that match the selector, and releases owned ones that no longer match.
     fn claim_replica_sets(&mut self) {
         for set in self.cache.in_namespace::<ReplicaSet>(&self.deployment.metadata.namespace) {
             let Some(claimed) = replica_sets::with_new_owners(set, self.deployment) else { continue };

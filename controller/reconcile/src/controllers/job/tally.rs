@@ -11,7 +11,7 @@ use mechi_model::types::resource::{Resource as _, Stored};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The Job's annotation with [`Tally::failures_by_index`] as JSON. The status has no field for it.
+/// The Job annotation that stores [`Tally::failures_by_index`] as JSON, since the status has no such field.
 const INDEX_FAILURES: &str = "mechi.dev/index-failures";
 
 /// The results of all pods of a Job that have been counted, including pods that are gone.

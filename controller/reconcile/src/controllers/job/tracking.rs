@@ -37,8 +37,8 @@ pub(super) fn remove_finalizer(pod: &mut Value) {
     writes::retain(pod, FINALIZERS, |finalizer| finalizer != FINALIZER);
 }
 
-/// Whether a pod has the finalizer, but no Job that could count it. If the Job cannot be parsed, its uid is unknown,
-/// and it is assumed to be the pod's owner.
+/// Whether a pod has the finalizer, but no Job that could count it. A Job that cannot be parsed is assumed to own the
+/// pod, since we cannot compare uids.
 pub(in crate::controllers) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> bool {
     if !is_tracked(pod) {
         return false;

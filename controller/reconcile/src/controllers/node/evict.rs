@@ -77,8 +77,8 @@ impl NodeStep<'_> {
         if node.spec.taints.iter().all(|taint| taint.effect != "NoExecute") {
             return;
         }
-        // A new leader gives nodes a grace period to send a heartbeat. That applies only to the taints for a node that
-        // is not ready, since a user's own taint does not depend on heartbeats.
+        // A new leader gives nodes a grace period to send a heartbeat. A node that has only a user's taints gets no
+        // grace period, since those do not depend on heartbeats.
         if health::no_execute_taint(node).is_some() && self.waits_for_grace_period() {
             return;
         }

@@ -48,9 +48,10 @@ use zone::Zone;
 
 /// Reconciles a node, or the pods of a deleted node.
 ///
-/// Evictions from nodes that are not ready are paused until `rests_until_ms`, in milliseconds of [`Now::ms`]. A new
-/// leader sets it one heartbeat ahead, since nodes may have lost their connection together with the former leader.
-pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
+/// Evictions from nodes that are not ready are paused until `evictions_from_ms`, in milliseconds of [`Now::ms`]. A new
+/// leader pauses them for one heartbeat period, since nodes may have lost their connection together with the former
+/// leader.
+pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, evictions_from_ms: u64) -> Plan {
     let Some(node) = cache.get::<Node>("", key.name()) else {
         // A node that cannot be parsed still exists.
         let is_deleted = cache.object(key).is_none();
@@ -60,7 +61,7 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) 
     let mut step = NodeStep {
         cache,
         now,
-        evictions_from_ms: rests_until_ms,
+        evictions_from_ms,
         node,
         has_heartbeat: has_heartbeat(cache, key.name()),
         plan: Plan::default(),
@@ -86,8 +87,8 @@ impl NodeStep<'_> {
     fn run(&mut self) {
         // `Zone::of` reads all nodes, so skip it for a healthy node in an undisturbed zone.
         let is_healthy = self.has_heartbeat && self.node.is_ready();
-        let needs_zone = !is_healthy || zone::is_disrupted(self.cache, self.node);
-        let zone = needs_zone.then(|| Zone::of(self.cache, self.node));
+        let needs_zone_state = !is_healthy || zone::is_disrupted(self.cache, self.node);
+        let zone = needs_zone_state.then(|| Zone::of(self.cache, self.node));
 
         self.update_health(zone.as_ref().is_some_and(Zone::stops_evictions));
         if self.plan.is_empty()

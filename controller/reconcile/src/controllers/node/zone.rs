@@ -34,7 +34,7 @@ pub enum Disruption {
 /// The stored state of a zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Brake {
-    /// The last state.
+    /// How disrupted the zone was when the brake was last written.
     pub state: Disruption,
     /// Whether evictions from nodes that are not ready are stopped.
     pub stopped: bool,
@@ -85,8 +85,8 @@ impl Zone {
         let stops_evictions = match census.disruption() {
             Disruption::Normal => false,
             Disruption::PartialDisruption => true,
-            // If other zones still have ready nodes, this zone is really lost, and its pods should move there. If none
-            // has, the cause may be the control plane.
+            // If other zones still have ready nodes, this zone is really lost, and its pods should move there. If no
+            // zone has a ready node, the cause may be the control plane.
             Disruption::FullDisruption => censuses.values().all(|census| census.ready == 0),
         };
 

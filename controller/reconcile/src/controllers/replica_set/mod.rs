@@ -97,7 +97,8 @@ fn has_room(txn: &Txn, part: &Txn, set: &Stored<ReplicaSet>) -> bool {
     txn.fits_with(&part.clone().and(write_set(set, set.status.clone())))
 }
 
-/// Adopts matching pods without a controller, and releases pods that no longer match. `None` if there are none.
+/// Adopts orphaned pods that match the selector, and releases owned pods that no longer match. `None` if there is
+/// nothing to change.
 fn claim_pods(cache: &Cache, set: &Stored<ReplicaSet>) -> Option<Txn> {
     let selector = set.spec.selector.as_ref()?;
     let mut txn = Txn::new();
@@ -346,7 +347,7 @@ fn compute_status(set: &ReplicaSet, active: &[&Stored<Pod>], now: Now, plan: &mu
         }
         if let Some(ready_since) = pod.ready_since() {
             let available_from = Time(ready_since.0 + i64::from(set.spec.min_ready_seconds));
-            // Without a delay, a pod is available even if its node's clock is ahead.
+            // If `minReadySeconds` is 0, a ready pod is available even if its node's clock is ahead.
             if set.spec.min_ready_seconds == 0 || available_from <= now.time {
                 status.available_replicas += 1;
             } else {

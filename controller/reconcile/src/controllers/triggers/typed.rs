@@ -61,7 +61,7 @@ impl Triggers<'_> {
         }
     }
 
-    /// A workload creates objects only in an active namespace, so it may have waited for this change.
+    /// Queues a changed namespace and its workloads, which may have been waiting for it to become active.
     fn queue_namespace_with_workloads(&mut self, namespace: &ObjectKey) {
         self.queue(Reconciler::Namespace, namespace);
 

@@ -89,8 +89,8 @@ impl Triggers<'_> {
         }
     }
 
-    /// A budget counts the pods that it selects. It may also read the desired replicas of their owners, at the path
-    /// that the owner's CRD names.
+    /// Queues the budgets that depend on the changed object. A budget reads the pods that it selects, and may read
+    /// their owners' desired replicas. For a custom owner it also reads the CRD, which says where that number is.
     fn queue_disruption_budgets(&mut self, change: AnyChange<'_>) {
         let cache = self.cache;
         if cache.keys_of(BUDGETS).next().is_none() {
@@ -153,7 +153,8 @@ impl Triggers<'_> {
         }
     }
 
-    /// Queues the owners of one kind that may adopt an object with these labels, which has no controller.
+    /// Queues the owners of one kind whose selector matches the `labels` of an orphaned object, so that they can adopt
+    /// it.
     fn queue_adopters(&mut self, reconciler: Reconciler, resource: &str, namespace: &str, labels: &Labels) {
         for owner in self.cache.views(resource, namespace) {
             if fields::selector(&owner).is_some_and(|selector| selector.matches(labels)) {

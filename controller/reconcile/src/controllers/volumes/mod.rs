@@ -64,8 +64,8 @@ fn reconcile_volume(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
     None
 }
 
-/// The phase that a volume without a claim should have: Available if it has not been bound, and Released if its claim
-/// is gone. `None` if its claim exists or it has failed, in which case the phase is left alone.
+/// The phase that an unbound volume should have: Available if it was never bound, and Released if its claim is gone.
+/// Returns `None` to leave the phase alone, if the claim still exists or the volume has failed.
 fn unbound_phase(cache: &Cache, volume: &Value) -> Option<&'static str> {
     let claim_ref = volume.at("spec.claimRef");
     let claim_uid = claim_ref.text("uid");

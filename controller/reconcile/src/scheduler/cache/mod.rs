@@ -57,8 +57,8 @@ pub struct SchedulerCache {
     allocation_versions: BTreeMap<String, i64>,
     /// The versions of the keys `ALL_BINDS` and `SPANNING_BINDS`, which order binds across nodes.
     binds_versions: BTreeMap<Bytes, i64>,
-    /// A bit set of the kinds of changes that the scheduler has yet to take. It carries only the kinds that
-    /// [`CacheEvent`] cannot express, since a new variant would break that released enum.
+    /// A bit set of the changes that the scheduler has not handled yet, such as a changed volume. They are not reported
+    /// as [`CacheEvent`]s, because a new variant would break that released enum.
     other_changes: u8,
     elections: BTreeMap<Bytes, KeyValue>,
     interner: Interner,
@@ -203,8 +203,8 @@ impl SchedulerCache {
         Some(pod.reservation.node)
     }
 
-    /// Frees the room that is reserved for a pod itself and for nominated pods of lower priority, while a node is
-    /// selected for that pod. Returns their keys for [`SchedulerCache::restore_nominated`].
+    /// Temporarily frees the room that the pod `key` may use: its own reservation, and those of nominated pods with a
+    /// lower priority. Returns the affected pods, for [`SchedulerCache::restore_nominated`].
     pub(super) fn release_nominated(&mut self, key: &ObjectKey, priority: i32) -> Vec<ObjectKey> {
         let yielding =
             self.nominated.iter().filter(|(other, nominated)| *other == key || nominated.priority < priority);
@@ -241,7 +241,7 @@ impl SchedulerCache {
         }
     }
 
-    /// Adds a pod to its node. If the node does not exist, the pod is added when it appears.
+    /// Adds a pod to its node. If the node does not exist, the pod is added once the node appears.
     fn occupy(&mut self, occupant: Occupant<'_>) {
         if let Some(node) = self.table.index_of(occupant.node) {
             self.table.take(node, &occupant.profile.needs);

@@ -56,8 +56,8 @@ impl Neg for Count {
 /// How many pods of one group are on each node. Nodes without any have no entry.
 pub(in crate::scheduler) type ByNode = BTreeMap<NodeIndex, Count>;
 
-/// The pods on the nodes of the table. No decision may depend on the order of the hash maps, or a seed would not repeat
-/// a simulation.
+/// The pods on the nodes of the table. No decision may depend on the order of the hash maps, or simulations would not
+/// be reproducible.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::scheduler) struct Peers {
     pub(in crate::scheduler) by_profile: HashMap<Arc<Profile>, ByNode>,

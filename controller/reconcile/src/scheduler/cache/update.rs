@@ -245,7 +245,8 @@ impl SchedulerCache {
         events.push(CacheEvent::Room);
     }
 
-    /// Adds the pods that were bound to a node before it was seen, or to a former node of the same name.
+    /// Adds the pods that already name a newly seen node. They may have been bound to an earlier node with the same
+    /// name.
     fn occupy_new_node(&mut self, name: &str) {
         let on_node = self.occupants().filter(|occupant| occupant.node == name);
         let pods: Vec<_> = on_node.map(|occupant| (occupant.profile.clone(), occupant.count)).collect();

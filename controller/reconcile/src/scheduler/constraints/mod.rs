@@ -16,7 +16,7 @@ use mechi_model::types::pod::Pod;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Whether the pod has a hard constraint that a bind to a different node can affect.
+/// Whether one of the pod's hard constraints depends on pods on other nodes, as an anti-affinity in a zone does.
 pub(super) fn spans_nodes(pod: &Pod, profile: &Profile, volumes: &Volumes) -> bool {
     let has_required_term = profile.terms.iter().any(|term| matches!(term.effect, Effect::Attracts | Effect::Repels));
     let has_hard_spread = spread::constraints(pod, Strictness::Hard).next().is_some();
@@ -155,7 +155,7 @@ impl Constraints {
             .all(|(position, check)| check.total <= absent.count(position))
     }
 
-    /// Adds pods of one profile to the absent ones. A negative count makes them present again.
+    /// Marks `count` pods with this profile as absent. A negative count marks them as present again.
     pub(super) fn add_absent(&self, cache: &SchedulerCache, absent: &mut Absent, profile: &Profile, count: Count) {
         absent.by_check.resize(self.checks.len(), 0);
         for (check, absent_count) in self.checks.iter().zip(&mut absent.by_check) {

@@ -95,7 +95,7 @@ impl Table {
         (0..).zip(&self.rows).filter(|(_, row)| row.is_some()).map(|(number, _)| NodeIndex(number))
     }
 
-    /// A number above every index.
+    /// The exclusive upper bound of the node indexes.
     pub(super) fn index_end(&self) -> usize {
         self.rows.len()
     }

@@ -33,7 +33,7 @@ const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 pub(super) enum Choice {
     /// These victims on this node make room. There are none if terminating pods already make enough.
     Victims(NodeIndex, Vec<PodId>),
-    /// Only nodes with a transaction in flight would help.
+    /// Preemption would help only on nodes with a transaction in flight, so the pod must wait for the response.
     AfterResponse,
     Nothing {
         /// Kubernetes' message, which is appended to the reason why the pod fits nowhere.
@@ -125,7 +125,8 @@ impl Cost {
         let most_important = victims.iter().filter(|victim| Some(victim.priority) == highest_priority);
         let earliest_start = most_important.map(Candidate::start_seconds).min().unwrap_or(i64::MAX);
 
-        // Each victim adds a positive number. Otherwise many with negative priorities would cost less than a few.
+        // Shift the priorities to be positive. Otherwise each extra victim with a negative priority would lower the
+        // cost.
         let priority_sum = victims.iter().map(|victim| i64::from(victim.priority) - i64::from(i32::MIN) + 1).sum();
 
         Self {
@@ -251,7 +252,7 @@ impl Preemptor<'_> {
         Ok(victims)
     }
 
-    /// Whether nothing but other pods keeps the pod off a node.
+    /// Whether removing other pods could make the node feasible. It cannot if a taint rules the node out, for example.
     fn could_ever_run_on(&self, node: NodeIndex) -> bool {
         if keeps_out(&self.pod.spec, self.cache.table.node(node)).is_some() {
             return false;

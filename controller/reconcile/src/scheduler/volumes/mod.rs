@@ -223,7 +223,7 @@ impl Volumes {
         self.claims.iter().all(|claim| claim.state != ClaimState::NeedsNode)
     }
 
-    /// The claims' part of a placement: it guards them all, and gives the node to those that wait for one.
+    /// Guards all claims of the pod, and writes the selected `node` into the claims that still need one.
     ///
     /// A terminating claim is removed as soon as no bound pod uses it, so the bind must fail if a claim's deletion has
     /// begun since it was read.
