@@ -15,8 +15,8 @@ use crate::rules::resources::{DEFINITIONS, find_builtin};
 use crate::types::meta::ObjectMeta;
 use crate::writes::{delete, edit, retain};
 
-/// Builds the next cleanup transaction for each terminating CRD, for an API server that runs without controllers.
-/// Objects that the custom resources own are not deleted.
+/// Builds the next cleanup transaction for each terminating CRD, for an API server that runs without controllers. The
+/// dependents of the custom resources are not deleted.
 pub fn empty_crds(cache: &Cache, now: Now) -> Vec<Txn> {
     let mut steps = Vec::new();
     for (key, crd) in cache.any_in(DEFINITIONS, "") {

@@ -22,7 +22,7 @@ pub fn drawn() -> String {
 }
 
 /// Derives the uid of an object that a controller creates for an owner: a UUID of version 8. Controllers draw no random
-/// numbers, so that a simulation can repeat them.
+/// numbers, so that simulations are reproducible.
 ///
 /// `at` is the revision of the owner's last change, and `name` is the new object's name. The uid is unique, because the
 /// transaction that creates the object also compares and rewrites the owner: only one transaction can start from `at`.

@@ -141,8 +141,8 @@ pub struct ObjectKey {
     /// The object's kind. For a kind that [`Kind`] lacks, such as a Secret, this is `Namespace`, and only
     /// [`ObjectKey::resource`] tells the real kind.
     pub kind: Kind,
-    /// `namespace/name`, or `name` if the kind has no namespaces. An object of another kind has [`OTHER`] and then
-    /// `namespace/resource/name`, so that the objects of a namespace are neighbours.
+    /// `namespace/name`, or `name` if the kind has no namespaces. If the kind has no [`Kind`] variant, it is [`OTHER`]
+    /// followed by `namespace/resource/name`, which sorts such objects by namespace.
     path: Arc<str>,
 }
 
@@ -287,17 +287,17 @@ pub fn heartbeat(node: &str) -> String {
     format!("{COORD}node/{node}")
 }
 
-/// A node's allocation key.
+/// A node's allocation key. Every bind to the node compares and rewrites it, so that stale binds are refused.
 pub fn alloc(node: &str) -> String {
     format!("{COORD}alloc/{node}")
 }
 
-/// The key of a zone's brake, which limits the eviction of pods from the zone's failed nodes.
+/// The key of a zone's *brake*, the record that limits the eviction of pods from the zone's failed nodes.
 pub fn brake(zone: &str) -> String {
     format!("{COORD}brake/{zone}")
 }
 
-/// A coordination key, by which the control plane's components agree. It holds no object.
+/// A coordination key. It holds the control plane's own state, rather than a Kubernetes object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Coord {
     /// A component's election.

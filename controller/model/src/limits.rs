@@ -13,8 +13,8 @@ pub const WATCH_BATCH_REVISIONS_MAX: usize = 1_000;
 /// write a Deployment together with a ReplicaSet, or a ReplicaSet together with a pod.
 pub const OBJECT_BYTES_MAX: usize = 640 << 10;
 
-/// The room that a transaction with two objects reserves for their keys, and for the owners, labels and conditions that
-/// a controller adds to them.
+/// Extra bytes reserved in a transaction with two objects. They cover the keys, and the owners, labels and conditions
+/// that a controller adds.
 pub const OBJECTS_APART_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(2 * OBJECT_BYTES_MAX + OBJECTS_APART_BYTES_MAX <= TXN_BYTES_MAX);
@@ -173,7 +173,7 @@ pub const FINDINGS_MAX: usize = 100;
 /// Nodes and pods that a fleet writes in one transaction.
 pub const FAKE_BATCH_MAX: usize = 100;
 
-/// Simulated nodes that share a lease. Their registrations, of three writes each, fit into one transaction.
+/// Simulated nodes that share a lease. Registering a node takes three writes, so this many fit into one transaction.
 pub const NODES_PER_LEASE: usize = 42;
 
 /// The longest time in a simulated pod's script: a day.
@@ -195,7 +195,7 @@ pub(crate) const PATH_NAME_BYTES_MAX: usize = 512;
 /// before its defaults are filled in.
 pub(crate) const DEFAULTS_BYTES_MAX: usize = STORED_BYTES_MAX;
 
-/// Schema fields that may be checked for a default, summed over a whole object. An object that needs more is refused.
+/// The most schema fields to visit while filling in one object's defaults. An object that needs more is refused.
 pub(crate) const DEFAULTS_STEPS_MAX: usize = 5_000_000;
 
 /// Bytes by which a terminating object may exceed the size limit, so that its deletion timestamp and finalizers fit.

@@ -119,7 +119,7 @@ impl<K> Default for Queue<K> {
 }
 
 impl<K: Clone + Ord + Hash> Queue<K> {
-    /// Queues a key. A higher priority replaces a lower one, or a delay.
+    /// Queues a key. If it is already queued, it keeps the higher of the two priorities. Any delay is cancelled.
     pub fn add(&mut self, key: K, priority: Priority) {
         let entry = self.entries.entry(key.clone()).or_default();
         if entry.is_taken {
@@ -220,7 +220,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         entry.failures = entry.failures.saturating_add(1);
         entry.is_taken = false;
 
-        // A change in the meantime does not shorten the wait: it may have caused the failure.
+        // Back off even if the object has changed meanwhile, since that change may have caused the failure.
         entry.requeue = None;
         self.add_at(key.clone(), now_ms + wait_ms);
         wait_ms

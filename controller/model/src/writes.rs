@@ -14,20 +14,20 @@ use crate::types::node::Namespace;
 use serde_json::{Value, json};
 
 /// Builds the transaction that creates an object, with the same defaults and validation as for a user's request. The
-/// object must already have a name and a namespace. `cause` is the uid of the object being reconciled, from which the
+/// object must already have a name and a namespace. `reconciled_uid` is the uid of the object being reconciled, from which the
 /// new uid is derived.
 ///
 /// # Errors
 ///
 /// Fails if the object is invalid or too large, or if its namespace is terminating or gone.
-pub fn create(cache: &Cache, resource: &str, mut object: Value, cause: &str, now: Now) -> Result<Txn> {
+pub fn create(cache: &Cache, resource: &str, mut object: Value, reconciled_uid: &str, now: Now) -> Result<Txn> {
     let resource = resources::named(resource);
     object.set("apiVersion", resource.api_version());
     object.set("kind", &*resource.kind);
     rules::complete(&resource, &mut object);
 
     // The uid depends on the cache's revision, so an object that is deleted and recreated gets a different uid.
-    let uid = derived(cause, cache.at(), now.time, &resource.key(object.namespace(), object.name()));
+    let uid = derived(reconciled_uid, cache.at(), now.time, &resource.key(object.namespace(), object.name()));
     let namespace = cache.get::<Namespace>("", object.namespace()).map(write::Namespace::of);
     let change = write::create(&resource, &mut object, &uid, now.time, namespace, &|_, _| Vec::new())?;
 

@@ -29,7 +29,7 @@ pub(super) struct Entry {
     json: OnceLock<Option<Value>>,
 }
 
-/// Whether an object is kept as a struct or as bytes. This is private, so that other modules have to use methods that
+/// Whether an object is kept as a struct or as bytes. It is private, which forces other modules to use the methods that
 /// handle both forms.
 #[derive(Clone, Copy, Debug)]
 enum Form<S, U> {

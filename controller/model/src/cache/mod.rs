@@ -162,13 +162,13 @@ impl Cache {
         self.any_dependents(uid).filter(|key| !key.is_other())
     }
 
-    /// All objects of a kind that name an existing owner which was created at this revision.
+    /// The dependents of kind `T` of the existing objects that were created at revision `owner`.
     #[deprecated(note = "use `owned_by`, with the owner's uid")]
     pub fn owned<T: Cached>(&self, owner: Revision) -> impl Iterator<Item = &Stored<T>> {
         self.uids_created_at(owner).flat_map(|uid| self.owned_by(uid))
     }
 
-    /// The keys of all objects that name an existing owner which was created at this revision.
+    /// The keys of all dependents of the existing objects that were created at revision `owner`.
     #[deprecated(note = "use `dependents_of`, with the owner's uid")]
     pub fn dependents(&self, owner: Revision) -> impl Iterator<Item = &ObjectKey> {
         self.uids_created_at(owner).flat_map(|uid| self.dependents_of(uid))

@@ -12,7 +12,7 @@
 //! # Invariants
 //!
 //! - The pages of a list reach the cache together, so the cache always shows the store at one revision.
-//! - Within one cluster the cache never goes back in time. A list from a member that lags behind it is refused.
+//! - Within one cluster the cache never goes back in time. A list that is older than the cache is refused.
 
 use crate::keys::{ROOT, prefix_end};
 use crate::kv::{Batch, Error, KeyValue, Page, Range, Revision, key_after};

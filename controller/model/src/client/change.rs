@@ -184,7 +184,8 @@ pub struct Owner {
 }
 
 /// Adds a guard for each owner of an object, so that the transaction fails if the owner has been deleted. `existing`
-/// contains the owners that were found in the store. If it is `None`, only the owners' kinds are validated.
+/// contains the owners that were found in the store. With `None`, this only validates the owners' kinds, and adds no
+/// guards.
 ///
 /// # Errors
 ///
@@ -332,7 +333,7 @@ pub struct Deletion {
     pub uid: Option<String>,
     /// Precondition: the object's resource version.
     pub resource_version: Option<String>,
-    /// Whether its dependents stay, without an owner.
+    /// Whether to orphan the object's dependents instead of deleting them.
     pub orphans: bool,
 }
 
@@ -386,16 +387,16 @@ pub fn seen<T: Resource>(object: &Stored<T>) -> Guard {
     Guard::Seen { key: object.key().to_string().into(), modified: object.modified }
 }
 
-/// Generates a name from the prefix `begin`, truncated to the length that Kubernetes allows, and a five-character hash
-/// of `number`.
-pub fn generated(begin: &str, number: u64) -> String {
-    let prefix: String = begin.chars().take(NAME_BEGIN_CHARS_MAX).collect();
-    let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (number >> 29);
+/// Generates a name by appending a five-character hash of `seed` to `prefix`. A long prefix is truncated, as in
+/// Kubernetes.
+pub fn generated(prefix: &str, seed: u64) -> String {
+    let prefix: String = prefix.chars().take(NAME_BEGIN_CHARS_MAX).collect();
+    let hash = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (seed >> 29);
     format!("{prefix}{}", letters(hash, 5))
 }
 
-/// The number for [`generated`] when an owner names its `n`-th new object at revision `at`. `created` is the owner's
-/// creation revision, so that different owners get different numbers.
+/// Computes the seed that [`generated`] turns into the name of an owner's `n`-th new object. `created` and `at` are the
+/// revisions of the owner's creation and last change, so the seed differs for each owner and version.
 pub fn attempt(created: Revision, at: Revision, n: usize) -> u64 {
     (created as u64).rotate_left(40) ^ (at as u64).rotate_left(20) ^ n as u64
 }

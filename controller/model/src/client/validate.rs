@@ -31,9 +31,10 @@ pub trait Validate: Resource {
     }
 }
 
-/// Validates the metadata of an object of any kind. With `is_one_word` its name must not have dots.
-pub fn metadata(meta: &ObjectMeta, is_one_word: bool, errors: &mut Vec<FieldError>) {
-    let name = if is_one_word { Name::Label } else { Name::Subdomain };
+/// Validates the metadata of an object of any kind. If `is_dns_label` is set, the name must be a DNS label, without
+/// dots.
+pub fn metadata(meta: &ObjectMeta, is_dns_label: bool, errors: &mut Vec<FieldError>) {
+    let name = if is_dns_label { Name::Label } else { Name::Subdomain };
     errors.extend(validate_metadata(name, &json!({"metadata": meta}), None));
 }
 
@@ -81,7 +82,8 @@ fn node_in_template(template: &PodTemplateSpec) -> Option<FieldError> {
     has_node.then(|| node_name_forbidden("spec.template.spec.nodeName"))
 }
 
-/// Implements [`Validate`] for each struct, by the name of its resource and one rule that only the typed client has.
+/// Implements [`Validate`] for each struct. A row gives the struct's resource name, and one extra rule that the API
+/// server does not apply.
 macro_rules! validated {
     ($($type:ident: $resource:literal, $own_rule:expr;)*) => {$(
         impl Validate for $type {

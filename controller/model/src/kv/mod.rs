@@ -1,8 +1,8 @@
 //! The store's interface: the part of etcd's API that the control plane needs.
 //!
 //! Controllers decide from a cache that may be stale, and their requests may be delayed or repeated. So every write is
-//! a [`Txn`] whose [`Guard`]s compare what the decision was based on. If any of that has changed, the store refuses the
-//! whole transaction, and the controller decides again.
+//! a [`Txn`] with a [`Guard`] for each key that the decision depends on. If any of these keys has changed, the store
+//! refuses the whole transaction, and the controller decides again.
 //!
 //! The trait [`Kv`] has two implementations: [`Etcd`] for Mechi or etcd, and [`Local`] for tests. `Local` wraps
 //! [`memory::Memory`], which simulations use directly.

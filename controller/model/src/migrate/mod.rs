@@ -3,7 +3,8 @@
 //! The objects do not fit into one transaction. A migration may also be interrupted at any point, and replicas of both
 //! versions may be running. It therefore takes three steps:
 //!
-//! 1. Take the elections of both formats and mark the store as migrating. From then on no replica of any version acts.
+//! 1. Occupy the leader election keys of both formats, and mark the store as migrating. From then on no replica of any
+//!    version acts.
 //! 2. Move the objects in batches.
 //! 3. Write the new format key, and release this format's elections.
 //!
@@ -119,7 +120,7 @@ struct Migration<'a, K> {
 }
 
 impl<K: Kv> Migration<'_, K> {
-    /// An empty transaction that the store refuses once another migration has finished. The fence is its first guard.
+    /// Starts a transaction whose first guard is the fence. The store refuses it once another migration has finished.
     fn fenced_txn(&self) -> Txn {
         Txn::new().fenced(FENCING_COMPONENT, self.token)
     }

@@ -90,8 +90,8 @@ fn add_references(references: &mut References, namespace: &str, object: &Fields)
 /// The uid that an object had in the first format.
 ///
 /// Format 1 computed uids from the cluster id, so a restore changed them, while dependents kept referring to the old
-/// uid. We recognize such a reference by the creation revision in its second half. We then keep the referenced uid, so
-/// that the dependents do not lose their owner.
+/// uid. We recognize an old uid by its second half, the creation revision, which a restore does not change. We then
+/// keep the referenced uid, so that the dependents do not lose their owner.
 fn original_uid(cluster_id: u64, object: &OldObject, references: &References) -> String {
     let computed = computed(cluster_id, &object.item.key, object.item.created);
     let Some(referenced) = references.get(&object.key) else { return computed };

@@ -53,7 +53,7 @@ enum Rule {
 struct Constant {
     value: Value,
     condition: Option<Condition>,
-    /// Go always writes this field, so an empty string also means that it has no value.
+    /// Whether an empty string counts as unset. This holds for fields that Go writes even when they are empty.
     is_empty_unset: bool,
 }
 
@@ -241,7 +241,7 @@ fn empty_dir(volume: &mut Value) {
     }
 }
 
-/// A ReplicationController takes its selector and its labels from its template.
+/// A ReplicationController's selector and labels default to the labels of its template.
 fn template_labels(controller: &mut Value) {
     for path in ["spec.selector", "metadata.labels"] {
         controller.fill(path, controller.at("spec.template.metadata.labels").clone());

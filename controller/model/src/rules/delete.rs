@@ -2,8 +2,8 @@
 //!
 //! A deletion first marks the object as terminating, and adds the finalizer for its propagation policy. If the object
 //! has neither finalizers nor a grace period, the same transaction removes it. Otherwise it stays until an update
-//! removes its last finalizer. A running pod also stays until it is deleted again without a grace period, which its
-//! node does after stopping it.
+//! removes its last finalizer. A running pod also stays until its node has stopped it. The node then deletes the pod
+//! again, without a grace period.
 
 use super::resources::Resource;
 use super::status::{Result, Status};
@@ -122,9 +122,10 @@ fn policy_finalizer(kind: &str, object: &Value, options: &Value) -> Result<Optio
         ("Foreground", _) => Ok(Some(FOREGROUND)),
         ("Background", _) | ("", Some(false)) => Ok(None),
         ("", None) => {
-            let of_object = [ORPHAN, FOREGROUND].into_iter().find(|name| object.texts(FINALIZERS).contains(name));
-            let of_kind = matches!(kind, "Job" | "ReplicationController").then_some(ORPHAN);
-            Ok(of_object.or(of_kind))
+            let existing_finalizer =
+                [ORPHAN, FOREGROUND].into_iter().find(|name| object.texts(FINALIZERS).contains(name));
+            let default_finalizer = matches!(kind, "Job" | "ReplicationController").then_some(ORPHAN);
+            Ok(existing_finalizer.or(default_finalizer))
         }
         (other, _) => {
             Err(Status::bad_request(format!("propagationPolicy is {other:?}, not Foreground, Background or Orphan")))
@@ -156,6 +157,6 @@ fn grace_seconds(pod: &Value, options: &Value) -> i64 {
         return 0;
     }
 
-    let of_spec = pod.at("spec.terminationGracePeriodSeconds").as_i64().unwrap_or(30);
-    options["gracePeriodSeconds"].as_i64().unwrap_or(of_spec).max(0)
+    let spec_seconds = pod.at("spec.terminationGracePeriodSeconds").as_i64().unwrap_or(30);
+    options["gracePeriodSeconds"].as_i64().unwrap_or(spec_seconds).max(0)
 }

@@ -27,7 +27,7 @@ impl FieldError {
         Self { path: path.into(), problem: Problem::Required { detail: detail.to_owned() } }
     }
 
-    /// The value, printed as Go prints it, is invalid.
+    /// The value is invalid. The caller formats `value` as Go would.
     pub fn invalid(path: impl Into<String>, value: impl fmt::Display, detail: &str) -> Self {
         Self { path: path.into(), problem: Problem::Invalid { value: value.to_string(), detail: detail.to_owned() } }
     }

@@ -9,10 +9,10 @@ use crate::json::Json;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The label of a namespace that names the level that its new pods must meet.
+/// The namespace label that selects the enforced level. New pods that violate the level are rejected.
 pub const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
-/// The label of a namespace that names the level below which pods and templates get a warning.
+/// The namespace label that selects the warning level. Pods and templates that violate the level get a warning.
 const WARN: &str = "pod-security.kubernetes.io/warn";
 
 /// The capabilities that the level `baseline` lets a container add.

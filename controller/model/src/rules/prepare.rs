@@ -1,5 +1,5 @@
-//! Makes the changes to a written object that go beyond its defaults, like Kubernetes' strategies and admission
-//! plugins.
+//! Adjusts an object before it is stored, beyond filling in defaults. In Kubernetes, strategies and admission plugins
+//! do this.
 
 use super::FINALIZERS;
 use super::defaults::{self, NAMESPACE_FINALIZER, NOT_READY, PRIORITY_CLASSES, TOLERATION_SECONDS, UNREACHABLE};
@@ -16,7 +16,7 @@ const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// The finalizer that keeps a volume while it is bound.
 const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
-/// Prepares an object of a built-in kind that has its name and uid. `old` is `None` for a creation.
+/// Prepares an object of a built-in kind. Its name and uid must already be set. `old` is `None` for a creation.
 pub fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
     match (kind, old) {
         ("Pod", None) => {
@@ -132,8 +132,8 @@ fn sync_data_sources(claim: &mut Value, old: &Value) {
     }
 }
 
-/// Removes the unchanged fields that a service's old type needed and its new type forbids. The server has set most of
-/// them, so a client that changes the type should not have to clear them.
+/// When a service changes its type, removes the fields that only the old type allows, unless the client has changed
+/// them. The server has set most of them, so a client that changes the type should not have to clear them.
 fn drop_fields_of_old_type(service: &mut Value, old: &Value) {
     type NeedsFields = fn(&Value) -> bool;
     const FIELDS_BY_NEED: [(NeedsFields, &[&str]); 4] = [
@@ -228,7 +228,7 @@ pub(super) fn complete_pod(pod: &mut Value) {
     pod.fill("spec.preemptionPolicy", "PreemptLowerPriority");
     pod.fill("status.qosClass", quality_of_service(pod));
 
-    // Each list of addresses begins with the address in the older, single field.
+    // `podIPs` must begin with `podIP`, and `hostIPs` with `hostIP`.
     for (single, list) in [("status.podIP", "status.podIPs"), ("status.hostIP", "status.hostIPs")] {
         let address = pod.at(single);
         if !address.is_null() && pod.at(list)[0]["ip"] != *address {

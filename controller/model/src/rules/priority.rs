@@ -13,7 +13,7 @@ pub fn admit<'a>(pod: &mut Value, mut classes: impl Iterator<Item = &'a Value>) 
     let name = pod.text("spec.priorityClassName");
     let class = classes.find(|class| class.name() == name || (name.is_empty() && class.is("globalDefault")));
     let Some(class) = class else {
-        // The API server creates the built-in classes, so they are missing if none has run yet. Accept their names
+        // The API server creates the built-in classes, so they are missing until it has run once. Accept their names
         // anyway.
         let is_builtin = PRIORITY_CLASSES.iter().any(|(builtin, _)| *builtin == name);
         if name.is_empty() || is_builtin {

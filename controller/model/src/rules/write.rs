@@ -104,8 +104,8 @@ impl Change {
     }
 }
 
-/// Whether an update of a node changes which pods fit on it. Heartbeats and annotations do not. They change often, so
-/// invalidating the scheduler's pending bindings each time would be costly.
+/// Whether an update of a node changes which pods fit on it. Frequent updates, such as heartbeats and annotations, do
+/// not, and so need not invalidate the scheduler's pending binds.
 fn affects_scheduling(old: &Value, new: &Value) -> bool {
     ["spec", "metadata.labels", "status.allocatable"].iter().any(|path| old.at(path) != new.at(path))
 }
@@ -195,7 +195,7 @@ fn guard_definition(resource: &Resource, object: &Value) -> Result<Txn> {
 /// Prepares the update of an object: adds the fields that the server sets, and validates the result. Returns `None` if
 /// nothing changes. Removing the last finalizer of a terminating object removes the object.
 ///
-/// Both states must have their defaults. For the subresource `status`, both may lack them.
+/// The old and the new object must have their defaults filled in, unless the subresource is `status`.
 ///
 /// # Errors
 ///

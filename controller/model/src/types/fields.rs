@@ -14,12 +14,12 @@ use crate::kv::KeyValue;
 use crate::limits::{OBJECT_DEPTH_MAX, READ_BYTES_MAX};
 use serde_json::{Value, json};
 
-/// A field without effect.
+/// A field that our structs do not declare, and so store without interpreting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IneffectiveField {
     /// Its path, for example `spec.template.spec.containers[0].imagePullPolicy`.
     pub path: String,
-    /// Whether Kubernetes does not know it either.
+    /// Whether the field is unknown to Kubernetes, too, as a typo would be.
     pub is_unknown: bool,
 }
 
@@ -142,7 +142,7 @@ fn struct_or_inert_field(object: &ObjectShape, name: &str) -> Option<Shape> {
     struct_field(object, name).or_else(|| inert::shape_of(object.name, name))
 }
 
-/// The search for a value of the wrong type, at one place within an object.
+/// The state of a recursive search for a value of the wrong type.
 #[derive(Clone, Copy)]
 struct TypeCheck<'a> {
     find_shape: FindShape,

@@ -29,7 +29,7 @@ object! {
         taints: Vec<Taint> = "taints",
     }
 
-    /// A taint, which keeps pods away that do not tolerate it.
+    /// A taint, which keeps pods off the node unless they tolerate it.
     Taint [] {
         /// Its name.
         key: String = "key",

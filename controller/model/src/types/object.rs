@@ -57,9 +57,9 @@ pub type FieldShape = (&'static str, fn() -> Shape);
 pub struct ObjectShape {
     /// The name of the type, as in Go's error messages.
     pub name: &'static str,
-    /// The fields with an effect.
+    /// The fields that the struct declares.
     pub fields: &'static [FieldShape],
-    /// The fields that Kubernetes has, and that have no effect here.
+    /// The other fields that Kubernetes defines. The struct keeps them in `extra`.
     pub inert: &'static [&'static str],
 }
 
@@ -149,7 +149,7 @@ macro_rules! object {
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct $name {
             $($(#[$field_meta])* pub $field: $type,)*
-            /// Fields without effect.
+            /// The fields that this struct does not declare. They are written back unchanged.
             pub extra: $crate::types::object::Extra,
         }
 

@@ -32,15 +32,15 @@ impl IntOrPercent {
         digits.parse().ok()
     }
 
-    /// Resolves the value: an integer is returned as is, and a percentage is applied to `total`, rounding up if `up` is
+    /// Resolves the value: an integer is returned as is, and a percentage is applied to `total`, rounding up if `round_up` is
     /// set. Returns `None` if the text is not a percentage.
-    pub fn of(&self, total: i32, up: bool) -> Option<i32> {
+    pub fn of(&self, total: i32, round_up: bool) -> Option<i32> {
         if let Self::Int(number) = self {
             return Some(*number);
         }
 
         let hundredths = i64::from(self.percent()?) * i64::from(total);
-        let share = if up { (hundredths + 99).div_euclid(100) } else { hundredths.div_euclid(100) };
+        let share = if round_up { (hundredths + 99).div_euclid(100) } else { hundredths.div_euclid(100) };
         Some(i32::try_from(share).unwrap_or(i32::MAX))
     }
 }
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn percentages_are_rounded_up_or_down() {
-        let share = |text: &str, total, up| IntOrPercent::Text(text.to_owned()).of(total, up);
+        let share = |text: &str, total, round_up| IntOrPercent::Text(text.to_owned()).of(total, round_up);
         assert_eq!((share("25%", 10, true), share("25%", 10, false)), (Some(3), Some(2)));
         assert_eq!(
             (share("100%", 7, false), share("0%", 7, true), share("150%", 4, true)),

@@ -191,7 +191,7 @@ object! {
 
     /// Tolerates taints.
     Toleration [] {
-        /// The taint's key; empty for all, with `Exists`.
+        /// The taint's key. With the operator `Exists`, an empty key matches all taints.
         key: String = "key",
         /// Equal, the default, or Exists.
         operator: String = "operator",
@@ -226,7 +226,7 @@ object! {
         pod_ip: String = "podIP",
         /// When the node accepted the pod.
         start_time: Option<Time> = "startTime",
-        /// The node on which preempted pods make room for it.
+        /// The node that is reserved for this pod, for example while preempted pods stop there.
         nominated_node_name: String = "nominatedNodeName",
     }
 

@@ -1,9 +1,8 @@
 //! What Kubernetes' decoder and encoder do to an object.
 //!
 //! kube-apiserver reads a built-in object into Go structs, and writes it from them. Clients depend on the effects of
-//! that round trip, so two walks along the object's schema imitate it. [`prune`] is the decoder: it refuses wrong types
-//! and drops unknown fields. [`complete`] sets the defaults and is the encoder, which writes some empty fields and
-//! omits others.
+//! that round trip, so we imitate it in two passes. [`prune`] is the decoder: it refuses wrong types and drops unknown
+//! fields. [`complete`] is the encoder: it sets the defaults, writes some empty fields and omits others.
 
 use super::builtin::{self, GO_TYPE, GO_ZERO};
 use super::{PRESERVE, Path, Schema};
@@ -33,7 +32,8 @@ pub fn prune(schema: Schema<'_>, object: &mut Value) -> Result<Vec<String>, Stri
     Ok(unknown)
 }
 
-/// Prunes a custom resource by the schema of one of its versions, which need not declare its kind and metadata.
+/// Prunes a custom resource by the schema of one CRD version. `apiVersion`, `kind` and `metadata` are kept even if the
+/// schema does not declare them.
 pub fn prune_custom(schema: Schema<'_>, object: &mut Value) -> Result<(), String> {
     let Some(fields) = object.as_object_mut() else { return Ok(()) };
     let set_aside = ["apiVersion", "kind", "metadata"].map(|name| fields.remove_entry(name));

@@ -88,7 +88,7 @@ impl<'a> Schema<'a> {
         if items.is_object() { Self::new(items) } else { Self::any() }
     }
 
-    /// The schema of a value that no schema describes.
+    /// A schema that accepts any value.
     pub fn any() -> Self {
         Self::new(&ANY)
     }

@@ -8,8 +8,8 @@ use crate::rules::defaults::PRIORITY_CLASSES;
 use crate::rules::table::by_name;
 use crate::rules::{FieldError, names};
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(node_update security_levels provisioner parameters priority_class lease_strategy);
 

@@ -7,8 +7,8 @@ use crate::json::Json;
 use crate::rules::table::by_name;
 use crate::rules::{names, quantities};
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     variable_name variable_source variables_source variable_field file_field resource_field header_name
     privilege_escalation trimmed windows_user

@@ -7,8 +7,8 @@ use crate::rules::quantities;
 use crate::rules::table::by_name;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     label subdomain subdomain_prefix qualified label_value path_segment config_key domain_path port port_name
     port_or_name id mode share percent_at_most_100 no_backsteps descending file_path absolute ip cidr amount

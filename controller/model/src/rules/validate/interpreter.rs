@@ -12,12 +12,12 @@
 //! | `nonempty` | the rest applies only to a non-empty string |
 //! | `each` | the rest applies to each item of a list |
 //! | `at=PATH` | the rest reports its errors at another field of the message, to match Kubernetes |
-//! | `required` | the value is not absent, empty or zero |
-//! | `forbidden`, `invalid` | the value is absent; these differ in the type of the error |
+//! | `required` | the value must not be absent, empty or zero |
+//! | `forbidden`, `invalid` | the value must be absent; the two words report different types of error |
 //! | `enum`, `=A,B` | one of the values that the schema lists, or of these |
 //! | `0..`, `1..100` | a number in this range |
 //! | `items<=N`, `bytes<=N` | a list or a text of at most this size |
-//! | `<=PATH` | a number that is at most that of another field |
+//! | `<=PATH` | a number that does not exceed the field at PATH |
 //! | `unique`, `unique=A,B` | no two items are equal, or are equal in these fields |
 //! | `one=A,B`, `one=*` | exactly one of these fields is set; `*` means all fields except `name` |
 //! | `immutable`, `frozen` | an update must not change the value; the error is Invalid or Forbidden, respectively |

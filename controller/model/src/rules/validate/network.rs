@@ -9,8 +9,8 @@ use serde_json::Value;
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     service service_update external_ip external_name padded_cidr one_per_family ingress_class_annotation ingress_host
     not_an_address ingress_path port_range peer exceptions subset port_names slice_addresses kept_networks exact_cidr

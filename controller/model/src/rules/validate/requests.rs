@@ -7,15 +7,15 @@ use crate::rules::quantities;
 use crate::rules::table::by_name;
 use serde_json::json;
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(amounts container_amounts container_resource requests_and_limits pod_resources overhead);
 
 /// The prefix of the resources for huge pages. The size of a page follows, as in `hugepages-2Mi`.
 pub(super) const HUGE_PAGES: &str = "hugepages-";
 
-/// Whether a resource is an *extended* one, which a vendor defines and not Kubernetes.
+/// Whether a resource is *extended*: defined by a vendor rather than by Kubernetes.
 fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")
 }

@@ -4,8 +4,8 @@ use super::place::{Check, Place};
 use crate::json::Json;
 use crate::rules::table::by_name;
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(resources_or_urls same_role subject_namespace);
 
 fn resources_or_urls(rule: &Place<'_>) {

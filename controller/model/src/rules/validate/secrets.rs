@@ -10,8 +10,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(data secret_type);
 
 /// Keys must be valid and distinct, the values must fit the total size limit, and an immutable object must not change.

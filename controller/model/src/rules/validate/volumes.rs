@@ -9,8 +9,8 @@ use crate::rules::{names, quantities};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     mounts projections only_labels_and_annotations driver_name secret_reference iscsi_name flex_options no_slash
     azure_disk host_and_port_pairs access_modes claim_size data_source data_sources claim_update volume_source capacity
@@ -57,7 +57,7 @@ fn volumes_of<'a>(spec: &Place<'a>) -> Volumes<'a> {
         volumes.insert(volume.text("name"), source);
     }
 
-    // A StatefulSet's pods also get a volume for each of its templates of claims.
+    // A StatefulSet's pods also get a volume for each of its claim templates.
     for claim in spec.root().items("spec.volumeClaimTemplates") {
         volumes.insert(claim.name(), Source::Claim);
     }

@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
-/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
-/// [`Place`]: a JSON value with its path, on which the check reports errors.
+/// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
+/// [`Place`]: a JSON value together with its path.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     not_empty_selector selects_template selects_by_labels progress_deadline makes_progress surges_or_replaces not_zero
     stateful_set_update generated_selector indexed_name job_update job_restart_policy failure_rules exit_codes
