@@ -108,7 +108,8 @@ impl Client {
         self.with_timeout(method, path, REQUEST_MAX, exchange).await
     }
 
-    /// Sends a request without a body, which must succeed within these bounds.
+    /// Sends a request without a body, and parses the response. Fails on any error status, after `wait_max`, or if the
+    /// response exceeds `bytes_max`.
     pub async fn fetch_json_within(
         &self,
         method: &str,
@@ -241,7 +242,8 @@ async fn successful_body(response: Response<Body>) -> Result<Body> {
     bail!("{code}: {}", printable_message(&status))
 }
 
-/// The message of a `Status`, without the control characters by which a server could drive the user's terminal.
+/// The message of a `Status`. Control characters are replaced, so that a server cannot inject terminal escape
+/// sequences.
 pub(super) fn printable_message(status: &Value) -> String {
     status.text("message").replace(char::is_control, " ")
 }

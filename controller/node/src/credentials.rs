@@ -74,8 +74,8 @@ async fn wait_for_published_ca(api: &Client) -> Result<Value> {
     }
 }
 
-/// Generates a key and gets it signed. Returns a server certificate for `hosts`, or a client certificate if there are
-/// none.
+/// Generates a key and gets it signed. Returns a server certificate for `hosts`, or a client certificate if `hosts` is
+/// empty.
 async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: Vec<String>) -> Result<Identity> {
     let usage = if hosts.is_empty() { "client auth" } else { "server auth" };
     let mut parameters = CertificateParams::new(hosts)?;

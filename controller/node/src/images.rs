@@ -65,7 +65,7 @@ async fn make_layer(work: &Path) -> Result<String> {
     Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// The configuration of an image that waits until it is stopped.
+/// The configuration of an image whose default command sleeps until it gets a signal.
 fn image_config(user: &str, layer_digest: &str) -> Value {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",

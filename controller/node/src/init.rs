@@ -43,8 +43,8 @@ pub(crate) struct Init {
     address: Ipv4Addr,
 }
 
-/// Starts [`Init`]. The locked file `lock` becomes its standard output, which keeps the file open, and so locked, until
-/// the namespace's last process exits.
+/// Starts [`Init`]. Passing `lock` as its standard output keeps that file open and locked until the namespace's last
+/// process exits.
 pub(super) fn spawn(layout: &Layout, lock: File) -> Result<Child> {
     let mut command = programs::parse(UNSHARE);
     command.arg(std::env::current_exe()?).args(["node", "init"]);

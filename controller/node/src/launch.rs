@@ -191,8 +191,8 @@ async fn service_network(api: &Client) -> Result<Network> {
     Ok(Network::of_service(address.context("the Service `kubernetes` has no IPv4 address")?))
 }
 
-/// Undoes any changes left by a killed node. That requires the node lock, which is then returned as a `Host`. Returns
-/// `None` if there was nothing to undo.
+/// Undoes any changes left by a killed node. Returns the `Host` that holds the node lock, or `None` if there was
+/// nothing to undo.
 async fn undo_killed_node(problems: &mut Problems) -> Result<Option<Host>> {
     let was_killed = preflight::is_root() && host::is_changed()? && !host::is_running()?;
     if !was_killed {

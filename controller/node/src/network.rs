@@ -173,7 +173,7 @@ fn host_port_rules(pods: &Objects) -> BTreeSet<String> {
     rules
 }
 
-/// The expression that matches the packets for a container's port; `None` unless it has a host port for IPv4.
+/// The nftables expression that matches packets sent to a container's host port; `None` if it has no IPv4 host port.
 fn host_port_selector(port: &Value) -> Option<String> {
     let number = port.int("hostPort");
     if number <= 0 {
@@ -191,7 +191,7 @@ fn host_port_selector(port: &Value) -> Option<String> {
     }
 }
 
-/// Keeps the rules for the host ports of this node's pods.
+/// Keeps the nftables rules in sync with the host ports of this node's pods.
 pub(super) async fn sync_host_ports(pods: Mirror) {
     reconcile(pods, host_port_rules, |rules| set_host_ports(rules.clone())).await;
 }

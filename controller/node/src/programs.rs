@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// The standard input of a command that reads none.
+/// An empty standard input.
 pub(super) const NO_INPUT: &str = "";
 
 /// Where distributions put the CNI plugins.

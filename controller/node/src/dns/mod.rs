@@ -174,8 +174,8 @@ impl Resolver {
         Ok(Zone { services, slices }.records(&name.to_string().to_ascii_lowercase()))
     }
 
-    /// Adds the answers to a question about one of the cluster's names. It follows aliases, since a pod's resolver does
-    /// not.
+    /// Resolves one of the cluster's names, and appends its records to `answers`. It follows aliases, since a pod's
+    /// resolver does not.
     async fn answer(&self, question: &Question<'_>, id: u16, answers: &mut Vec<ResourceRecord<'_>>) -> Result<RCODE> {
         let mut name = question.qname.clone().into_owned();
         for _ in 0..ALIASES_MAX {
