@@ -85,8 +85,8 @@
 //!
 //! To retry in time, wait for the watch only until [`Queue::next_due_ms`](queue::Queue::next_due_ms).
 //!
-//! A watch does not notice that its cluster was replaced, unless its revision is compacted there. So restart your
-//! controller after you have replaced the cluster with a new one.
+//! A watch does not notice that its cluster was replaced, unless the new cluster has already compacted the watch's
+//! revision. So restart your controller after you have replaced the cluster with a new one.
 //!
 //! # Where to look
 //!

@@ -28,11 +28,12 @@ fn main() -> ExitCode {
     let is_kube_apiserver = std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with(envtest::NAME));
     if is_kube_apiserver {
         let server = mechi_text::arguments::parse::<envtest::KubeApiserver>();
-        return run_logged(Level::INFO, async { server.run(stop_signal(false)?).await.map(success) });
+        let with_parent = false;
+        return run_logged(Level::INFO, async { server.run(stop_signal(with_parent)?).await.map(success) });
     }
 
     let command = Command::parse();
-    // The output of `test` belongs to the tested command.
+    // `test` logs only warnings and errors, so that the tested command's output stands out.
     let level = if matches!(command, Command::Test(_)) { Level::WARN } else { Level::INFO };
     run_logged(level, dispatch(command))
 }
@@ -69,7 +70,7 @@ async fn dispatch(mut command: Command) -> Result<ExitCode> {
     }
 }
 
-/// Does the program's work with a log of this default level, and prints its error.
+/// Installs the log with `level` as its default, runs `work`, and prints any error.
 fn run_logged(level: Level, work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
     if let Err(error) = log::install(level) {
         eprintln!("mechi-control: open the log: {error}");

@@ -17,8 +17,7 @@ unsafe extern "C" {
 
 /// Configures the allocator to return freed pages to the system at once.
 pub(crate) fn keep_small() {
-    // SAFETY: the function takes two numbers, stores the second under the first, which is in range, and is called
-    // before there is a second thread.
+    // SAFETY: `PURGE_DELAY` is a valid option index, no pointers are passed, and no other thread exists yet.
     #[allow(unsafe_code)]
     unsafe {
         mi_option_set(PURGE_DELAY, 0);

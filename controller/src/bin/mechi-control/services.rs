@@ -1,4 +1,4 @@
-//! The commands `run` and `nodes`, which serve a store until they are stopped.
+//! The commands `run` and `nodes`, which run against an existing store until they are stopped.
 
 use crate::VERSION;
 use anyhow::{Context as _, Result, ensure};
@@ -83,7 +83,8 @@ impl RunArguments {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) -> Result<()> {
         let Self { store, roles, selection, audit_queues, events, identity, election, serve } = self;
         let metrics = serve.start_metrics().await?;
-        migrate::ready(&store, true, &mut stop).await?;
+        let may_lead = true;
+        migrate::ready(&store, may_lead, &mut stop).await?;
 
         let identity = identity.unwrap_or_else(identity_of_process);
         let events = if events { Events::start(store.open()?, &identity) } else { Events::default() };
@@ -116,7 +117,8 @@ impl NodesArguments {
         let Self { store, count, prefix, shape, journal, serve } = self;
         let journal = journal.as_deref().map(Journal::open).transpose()?;
         let metrics = serve.start_metrics().await?;
-        migrate::ready(&store, false, &mut stop).await?;
+        let may_lead = false;
+        migrate::ready(&store, may_lead, &mut stop).await?;
 
         let has_journal = journal.is_some();
         let fleet = || {

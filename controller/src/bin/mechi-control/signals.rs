@@ -5,14 +5,14 @@ use mechi_plane::log;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// Becomes true at SIGTERM, SIGINT or SIGHUP, and with `with_parent` at the end of standard input. A second signal
-/// ends the process at once.
+/// Returns a flag that becomes true on SIGTERM, SIGINT or SIGHUP. If `with_parent` is set, it also becomes true when
+/// standard input closes. A second signal ends the process at once.
 pub(crate) fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
     let (stop, stopped) = watch::channel(false);
     if with_parent {
         let stop = stop.clone();
         std::thread::spawn(move || {
-            // An error counts as the end.
+            // Treat a read error like the end of the input.
             let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
             stop.send_replace(true);
         });
