@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 ///
 /// # Errors
 ///
-/// Refuses any other text, also other host names, which could resolve to any address.
+/// Refuses any other text. That includes other host names, because they could resolve to any address.
 pub fn parse(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     let address = match text.rsplit_once(':') {

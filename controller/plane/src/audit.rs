@@ -22,7 +22,7 @@ const EMPTY_REVISION: Revision = 1;
 /// The result of an audit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The revision at which it began, and whose state was taken as given; 1 for an empty store.
+    /// The revision at which the audit began; 1 for an empty store. The state at this revision is not checked.
     pub from: Revision,
     /// The last revision that was checked.
     pub through: Revision,
@@ -34,8 +34,8 @@ pub struct Report {
     pub violations: usize,
 }
 
-/// Checks the history up to now, or with `follow` until `stop`, and prints each violation with the writes of its
-/// revision.
+/// Checks the history up to the current revision. With `follow`, it keeps checking new revisions until `stop` is set.
+/// Prints each violation with the writes of its revision.
 ///
 /// # Errors
 ///

@@ -1,8 +1,8 @@
 //! The role `controllers`: all controllers, under one election.
 //!
 //! The dispatcher turns changes of the cache into *tasks*: a controller and a key. Reconciling a task yields a *plan*,
-//! which is a list of transactions. The role sends the transactions of one plan one after the other, and those of up to
-//! `PLANS_MAX` plans side by side.
+//! which is a list of transactions. The transactions of a plan are sent in order, and up to `PLANS_MAX` plans run
+//! concurrently.
 //!
 //! A plan ends at its first transaction that is not committed, and its key is then reconciled again from the cache. So
 //! a conflict, a lost response and a change of the leader all have the same remedy.

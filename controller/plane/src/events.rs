@@ -1,8 +1,8 @@
 //! Writes the events that the scheduler and the controllers report.
 //!
-//! Events are only for people to read, so writing them must never delay a *role*, that is, the scheduler or the
-//! controllers. Roles put them into a bounded queue, and drop them if it is full. One task takes them from there, and
-//! does the I/O for a [`Recorder`].
+//! Events are only for people to read, so writing them must never delay the scheduler or the controllers. These *roles*
+//! put their events into a bounded queue, and drop them if it is full. One task takes them from there, and does the I/O
+//! for a [`Recorder`].
 
 use crate::clock::Clock;
 use crate::limits::EVENT_REPORTS_MAX;

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
 
 /// Interval at which a start or a migration checks whether an older replica still leads.
-pub(crate) const OLD_LEADER_LOOK: Duration = Duration::from_millis(500);
+pub(crate) const OLD_LEADER_POLL: Duration = Duration::from_millis(500);
 
 /// How long a migration waits for a leader to stop. A killed leader's lease lasts another 3 s.
 pub(crate) const MIGRATE_WAIT_MAX: Duration = Duration::from_secs(9);
@@ -41,13 +41,13 @@ pub(crate) const UNKNOWN_RETRY_MIN: Duration = Duration::from_millis(50);
 pub(crate) const UNKNOWN_RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// Pause in milliseconds after a transaction that the store did not execute.
-pub(crate) const FAILURE_REST_MS: u64 = 200;
+pub(crate) const FAILURE_PAUSE_MS: u64 = 200;
 
 /// The wait before a component that panicked is restarted, or a reconcile that panicked is repeated.
 pub(crate) const PANIC_PAUSE: Duration = Duration::from_secs(1);
 
-/// If a replica's cache lags the newest known revision for this many milliseconds, the replica writes a key to advance
-/// it.
+/// How many milliseconds a leader's cache may lag behind the newest known revision. The leader then writes a key, to
+/// force a watch event.
 pub(crate) const BEHIND_MS_MAX: u64 = 1_000;
 
 /// Interval at which a role updates its gauges, in milliseconds.
@@ -95,12 +95,12 @@ pub(crate) const KILLS_MAX: usize = 1_000;
 pub(crate) const EVENT_REPORTS_MAX: usize = 1_000;
 
 /// Interval at which a start checks whether the simulated nodes have registered.
-pub(crate) const NODES_START_LOOK: Duration = Duration::from_millis(2);
+pub(crate) const NODES_START_POLL: Duration = Duration::from_millis(2);
 
 /// Interval at which the auditor checks the new revisions of the store in memory.
 pub(crate) const AUDIT_EVERY: Duration = Duration::from_millis(200);
 
-/// The store in memory keeps between this many revisions and twice as many.
+/// The minimum number of revisions that the in-memory store keeps. Between compactions it holds up to twice as many.
 pub(crate) const REVISIONS_KEPT: i64 = 10_000;
 
 /// The stack of a thread: the parser of CEL recurses deeply.
@@ -240,10 +240,10 @@ pub(crate) const MEMBERS_RESTART_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const COMPACTION_SECONDS: u64 = 300;
 
 /// Interval at which a start on a real store checks whether the simulated nodes have registered.
-pub(crate) const DURABLE_NODES_LOOK: Duration = Duration::from_millis(20);
+pub(crate) const DURABLE_NODES_POLL: Duration = Duration::from_millis(20);
 
 /// Interval at which `up` checks that its store has not been replaced by another.
-pub(crate) const DURABLE_STORE_LOOK: Duration = Duration::from_secs(1);
+pub(crate) const DURABLE_STORE_POLL: Duration = Duration::from_secs(1);
 
 /// How long a start on a real store waits for the simulated nodes.
 pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -1,7 +1,7 @@
 //! The program's metrics in Prometheus' text format. Metrics that also exist in Kubernetes use the same names.
 //!
-//! A table defines each metric's name, type and help. A metric is registered at its first use, with the names of the
-//! labels of that use, so a process shows only the metrics of the parts that it runs.
+//! A table defines each metric's name, type and help. A metric is registered when it is first used, so a process shows
+//! only the metrics of the parts that it runs. The first use also fixes the metric's label names.
 //!
 //! Using a metric panics if its name is not in the table, if the operation does not fit its type, or if the number of
 //! labels differs from the first use. Each of these is a bug.

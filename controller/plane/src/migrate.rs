@@ -1,7 +1,7 @@
 //! The check of the stored data's format at each start, and the command `migrate`, which migrates an older version's
 //! data.
 
-use crate::limits::{MIGRATE_WAIT_MAX, OLD_LEADER_LOOK, READ_RETRY};
+use crate::limits::{MIGRATE_WAIT_MAX, OLD_LEADER_POLL, READ_RETRY};
 use crate::store::Store;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
@@ -63,7 +63,7 @@ async fn migrate_once_leaderless<K: Kv>(kv: &K, mode: Mode, out: &mut impl Write
 
     loop {
         match migrate(kv, mode, &mut print_line).await {
-            Err(Refusal::Leads { .. }) if started.elapsed() < MIGRATE_WAIT_MAX => sleep(OLD_LEADER_LOOK).await,
+            Err(Refusal::Leads { .. }) if started.elapsed() < MIGRATE_WAIT_MAX => sleep(OLD_LEADER_POLL).await,
             result => return result.context("migrate the control plane's data"),
         }
     }
@@ -99,7 +99,7 @@ pub async fn ready(store: &Store, may_lead: bool, stop: &mut watch::Receiver<boo
         let checked = if may_lead { format::claim(&kv).await } else { format::check(&kv).await };
         let Err(refusal) = checked else { return Ok(()) };
         let delay = match &refusal {
-            Refusal::Leads { .. } => OLD_LEADER_LOOK,
+            Refusal::Leads { .. } => OLD_LEADER_POLL,
             Refusal::Store(Error::Unavailable(_) | Error::Unknown(_) | Error::Compacted(_)) => READ_RETRY,
             Refusal::Store(error) => bail!("check the format of the stored data: {error}{}", advice_on_rights(error)),
             _ => bail!(refusal),

@@ -3,8 +3,8 @@
 //! The [`Fleet`] decides what its nodes write, and batches those writes. This module does the I/O for it. Heartbeats
 //! are keys with a lease. A *group* of nodes shares one lease, which a dedicated task keeps alive.
 //!
-//! Invariant: each start or stop of a container is written to the journal, which the auditor reads, before the
-//! transaction that makes it visible is sent.
+//! Invariant: each start or stop of a container is written to the journal before its transaction is sent. The auditor
+//! relies on this.
 
 use crate::clock::Clock;
 use crate::journal::Journal;
@@ -233,9 +233,9 @@ pub(crate) fn labels(text: &str) -> Result<Labels, String> {
 
     // The labels must be valid in the metadata of a node.
     let metadata = ObjectMeta { name: "node".to_owned(), labels, ..ObjectMeta::default() };
-    let name_must_be_one_word = false;
+    let name_is_dns_label = false;
     let mut errors = Vec::new();
-    validate::metadata(&metadata, name_must_be_one_word, &mut errors);
+    validate::metadata(&metadata, name_is_dns_label, &mut errors);
     match errors.first() {
         Some(error) => Err(error.to_string()),
         None => Ok(metadata.labels),

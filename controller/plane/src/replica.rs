@@ -16,7 +16,7 @@
 use crate::clock::Clock;
 use crate::election::Election;
 use crate::limits::{
-    BEHIND_MS_MAX, FAILURE_REST_MS, MEASURE_MS, READ_MAX, REVOKE_MAX, UNKNOWN_RETRY_MAX, UNKNOWN_RETRY_MIN,
+    BEHIND_MS_MAX, FAILURE_PAUSE_MS, MEASURE_MS, READ_MAX, REVOKE_MAX, UNKNOWN_RETRY_MAX, UNKNOWN_RETRY_MIN,
 };
 use crate::metrics::Metrics;
 use crate::panics;
@@ -125,7 +125,7 @@ struct Replica<K: Kv, R: Role> {
     /// How many transactions in a row have ended with an error.
     failure_count: u32,
 
-    /// The newest revision that a response has named.
+    /// The highest revision seen in a response from the store.
     newest_revision: Revision,
     /// When the cache fell behind `newest_revision`; `None` if it is not behind.
     behind_since_ms: Option<u64>,
@@ -379,7 +379,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
             Next::Nothing => {}
             Next::Send(next_txn) => self.send_txn((*id, next_txn), Duration::ZERO),
             Next::Resend => self.send_txn(request, retry_delay(self.failure_count)),
-            Next::Pause => self.paused_until_ms = now.ms + FAILURE_REST_MS,
+            Next::Pause => self.paused_until_ms = now.ms + FAILURE_PAUSE_MS,
         }
     }
 
@@ -490,10 +490,10 @@ async fn read_objects<K: Kv>(kv: &K, keys: &[ObjectKey]) -> Result<Vec<KeyValue>
     Ok(items)
 }
 
-/// Lowers the revision of a refusal to the newest change that a failed guard has found.
+/// Replaces the store's revision in a refusal with the revision of the newest conflicting write.
 ///
-/// A retry makes sense once the cache has reached that change. The store's own revision may be that of a key outside
-/// the watch, which the cache never learns of.
+/// The role retries once its cache reaches the returned revision. The store's own revision is a poor choice for that:
+/// it may belong to an unwatched key, which the cache never hears about.
 fn with_newest_conflict(txn: &Txn, outcome: Outcome) -> Outcome {
     let Outcome::Refused { revision: store_revision, seen } = outcome else { return outcome };
 

@@ -21,7 +21,7 @@ pub enum Next {
     Send(Txn),
     /// Sends the same transaction again after a delay, because its outcome is unknown.
     Resend,
-    /// Pauses the role's planning for `FAILURE_REST_MS`.
+    /// Pauses the role's planning for `FAILURE_PAUSE_MS`.
     Pause,
 }
 

@@ -1,7 +1,7 @@
 //! The role `scheduler`: binds pending pods to nodes.
 //!
-//! All decisions are made by the scheduler of `mechi_reconcile`, here called the *core*. This role passes the replica's
-//! calls on to it, and adds the metrics and the events.
+//! All decisions are made by the scheduler of `mechi_reconcile`, here called the *engine*. This role passes the
+//! replica's calls on to it, and adds the metrics and the events.
 
 use crate::events::Events;
 use crate::limits::MEASURE_MS;
@@ -13,19 +13,19 @@ use mechi_model::kv::{Error, KeyValue, Outcome, Revision};
 use mechi_reconcile::audit::queues;
 use mechi_reconcile::controllers::Now;
 use mechi_reconcile::scheduler::cache::{CacheEvent, SchedulerCache};
-use mechi_reconcile::scheduler::{COMPONENT, Scheduler as Core};
+use mechi_reconcile::scheduler::{COMPONENT, Scheduler as Engine};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 /// Runs the scheduler and measures it.
 pub struct Scheduler {
-    core: Core,
+    engine: Engine,
     /// The fencing token, while this replica leads.
     token: Option<Revision>,
     /// The pending pods, tracked to measure how long each waits for its bind.
     pending: BTreeMap<ObjectKey, PendingPod>,
-    /// Whether the role checks the core's queues.
+    /// Whether the role checks the engine's queues.
     should_audit_queues: bool,
     /// When the queues were last checked.
     audited_ms: Option<u64>,
@@ -45,7 +45,7 @@ impl Scheduler {
     /// Starts with empty queues.
     pub fn new(metrics: Arc<Metrics>) -> Self {
         Self {
-            core: Core::default(),
+            engine: Engine::default(),
             token: None,
             pending: BTreeMap::new(),
             should_audit_queues: false,
@@ -60,7 +60,7 @@ impl Scheduler {
         Self { events, ..self }
     }
 
-    /// Sets whether the role checks the core's queues, at most once in `MEASURE_MS`.
+    /// Sets whether the role checks the engine's queues, at most once in `MEASURE_MS`.
     pub fn auditing(self, should_audit_queues: bool) -> Self {
         Self { should_audit_queues, ..self }
     }
@@ -75,7 +75,7 @@ impl Scheduler {
 
         self.audited_ms = Some(now.ms);
         self.metrics.add("mechi_control_queue_audits_total", &[], 1.0);
-        for finding in queues::waiting(cache, &self.core) {
+        for finding in queues::waiting(cache, &self.engine) {
             self.metrics.add("mechi_control_queue_findings_total", &[], 1.0);
             tracing::error!(%finding, "a queue violates its invariant");
         }
@@ -102,7 +102,7 @@ impl Scheduler {
 
     /// For each pod that the committed transaction `id` has bound, records how long it was pending.
     fn observe_binds(&self, id: u64, now: Now) {
-        for key in self.core.binds(id) {
+        for key in self.engine.binds(id) {
             if let Some(pod) = self.pending.get(key) {
                 let seconds = now.ms.saturating_sub(pod.since_ms) as f64 / 1_000.0;
                 self.metrics.observe("scheduler_pod_scheduling_sli_duration_seconds", &[], seconds);
@@ -122,7 +122,7 @@ impl Role for Scheduler {
 
     fn cache_updated(&mut self, cache: &mut SchedulerCache, events: Vec<CacheEvent>, _: bool, now: Now) {
         self.track_pending(&events, now);
-        self.core.cache_changed(cache, &events, now);
+        self.engine.cache_changed(cache, &events, now);
         self.audit_queues(cache, now);
     }
 
@@ -132,14 +132,14 @@ impl Role for Scheduler {
 
     fn end(&mut self, cache: &mut SchedulerCache) {
         self.token = None;
-        self.core.reset(cache);
+        self.engine.reset(cache);
     }
 
     fn plan(&mut self, cache: &mut SchedulerCache, now: Now) -> Option<TxnRequest> {
         let token = self.token?;
         let started = Instant::now();
-        let request = self.core.plan(cache, token, now);
-        self.events.report(SCHEDULER, self.core.take_events());
+        let request = self.engine.plan(cache, token, now);
+        self.events.report(SCHEDULER, self.engine.take_events());
 
         if request.is_some() {
             let seconds = started.elapsed().as_secs_f64();
@@ -149,11 +149,11 @@ impl Role for Scheduler {
     }
 
     fn objects_to_read(&self) -> Option<Vec<ObjectKey>> {
-        self.core.victims()
+        self.engine.victims()
     }
 
     fn on_objects_read(&mut self, cache: &mut SchedulerCache, items: Vec<KeyValue>, now: Now) -> Option<TxnRequest> {
-        self.core.preempt(cache, &items, self.token?, now)
+        self.engine.preempt(cache, &items, self.token?, now)
     }
 
     fn answered(
@@ -169,9 +169,9 @@ impl Role for Scheduler {
             self.observe_binds(*id, now);
         }
 
-        let before = self.core.counters();
-        let retry = self.core.answered(cache, *id, result, now);
-        let after = self.core.counters();
+        let before = self.engine.counters();
+        let retry = self.engine.answered(cache, *id, result, now);
+        let after = self.engine.counters();
         if after.preempting > before.preempting {
             let victim_count = after.preempted - before.preempted;
             self.metrics.observe("scheduler_preemption_victims", &[], victim_count as f64);
@@ -185,11 +185,11 @@ impl Role for Scheduler {
     }
 
     fn due_ms(&self) -> Option<u64> {
-        self.core.queues().next_due_ms()
+        self.engine.queues().next_due_ms()
     }
 
     fn measure(&self, metrics: &Metrics) {
-        let counters = self.core.counters();
+        let counters = self.engine.counters();
         let attempts =
             [("scheduled", counters.bound), ("unschedulable", counters.unschedulable), ("error", counters.failed)];
         for (result, count) in attempts {
@@ -198,7 +198,7 @@ impl Role for Scheduler {
         metrics.set("scheduler_preemption_attempts_total", &[], counters.preempting as f64);
 
         let queues = ["active", "backoff", "unschedulable", "in_flight"];
-        for (queue, count) in queues.into_iter().zip(self.core.queues().lengths()) {
+        for (queue, count) in queues.into_iter().zip(self.engine.queues().lengths()) {
             metrics.set("scheduler_pending_pods", &[("queue", queue)], count as f64);
         }
     }

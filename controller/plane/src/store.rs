@@ -198,7 +198,7 @@ impl Store {
         Ok(config.credentials(name, password))
     }
 
-    /// Gives an endpoint without a scheme the scheme `https`, under the same conditions as etcdctl.
+    /// Prepends `https://` to an endpoint without a scheme, if the options imply TLS. The rules are those of etcdctl.
     fn url(&self, endpoint: &str) -> String {
         let uses_tls = self.insecure_transport == Some(false) || self.cacert.is_some() || self.cert.is_some();
         if uses_tls && !endpoint.contains("://") { format!("https://{endpoint}") } else { endpoint.to_owned() }

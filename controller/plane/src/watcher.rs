@@ -1,8 +1,9 @@
-//! Keeps a cache up to date over lost connections: lists, watches, and lists again when history was compacted.
+//! Keeps a cache up to date, even if connections are lost. It lists, watches, and lists again when history was
+//! compacted.
 //!
 //! The model's [`Reflector`] decides which request comes next, and applies the responses to the cache. The watcher does
-//! the I/O for it. Its caller waits in a `select!`, which may drop [`Watcher::next`] at any await. So a list or the
-//! opening of a watch runs as a task, and the task or the open watch is kept in the watcher's state.
+//! the I/O for it. Its caller waits in a `select!`, which may drop [`Watcher::next`] at any await. To survive that,
+//! each request runs as a task, and the watcher's state holds the task or the open watch.
 
 use crate::limits::{BATCHES_MAX, QUIET_MAX, READ_RETRY};
 use crate::metrics::Metrics;

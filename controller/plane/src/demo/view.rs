@@ -18,7 +18,7 @@ const TERMINAL_INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest time between two lines if the output is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What is shown in place of the leader of an election that has none.
+/// The name shown while an election has no leader.
 const NO_LEADER: &str = "nobody";
 
 /// How far the demonstration has come.
@@ -81,7 +81,7 @@ fn leader(cache: &Cache, component: &str) -> String {
     }
 }
 
-/// Prints the progress to standard output. The demonstration goes on if that is closed.
+/// Prints the progress to standard output. Write errors are ignored.
 pub(super) struct View {
     started: Instant,
     is_terminal: bool,

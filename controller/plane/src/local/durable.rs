@@ -7,7 +7,7 @@
 use super::flags::Nodes;
 use super::roles::spawn_roles;
 use crate::election::Election;
-use crate::limits::{DURABLE_NODES_LOOK, DURABLE_NODES_WAIT_MAX, DURABLE_STORE_LOOK, REVOKE_MAX};
+use crate::limits::{DURABLE_NODES_POLL, DURABLE_NODES_WAIT_MAX, DURABLE_STORE_POLL, REVOKE_MAX};
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
 use crate::store::Store;
@@ -80,7 +80,7 @@ impl Durable {
     pub(super) async fn failed(&mut self) -> String {
         let store_lost = async {
             while !self.api.has_lost_its_store().await {
-                sleep(DURABLE_STORE_LOOK).await;
+                sleep(DURABLE_STORE_POLL).await;
             }
         };
         tokio::select! {
@@ -106,7 +106,8 @@ async fn read(kv: &Etcd, key: &str) -> Result<Page, Error> {
     kv.range(Range { key: key.to_owned().into(), end: format!("{key}\0").into(), limit: 1, revision: 0 }).await
 }
 
-/// Returns the network of Services. The address of the Service `kubernetes` fixes it at the cluster's first start.
+/// Returns the network of Services. An existing cluster keeps the network that contains its `kubernetes` Service, and a
+/// new cluster uses `given`.
 async fn service_network(kv: &Etcd, given: Option<Network>) -> Result<Option<Network>> {
     let page = read(kv, &format!("{}services/default/kubernetes", keys::ROOT)).await.context("read the Services")?;
     let service = page.items.first().and_then(|item| serde_json::from_slice::<serde_json::Value>(&item.value).ok());
@@ -130,7 +131,7 @@ async fn wait_for_nodes(kv: &Etcd, nodes: &Nodes, identity: &str) -> Result<(), 
             if leader.items.first().is_some_and(|leader| leader.value != identity.as_bytes()) {
                 return Ok(());
             }
-            sleep(DURABLE_NODES_LOOK).await;
+            sleep(DURABLE_NODES_POLL).await;
         }
     }
     Ok(())

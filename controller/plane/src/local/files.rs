@@ -3,7 +3,7 @@
 //! The user names these paths, and a mistake must not destroy a real cluster's kubeconfig or fill a foreign folder. So
 //! an existing file or folder is only changed if its content shows that a control plane wrote it.
 
-use super::members::PLAN;
+use super::members::STORE_MARKER;
 use anyhow::{Context as _, Result, bail, ensure};
 use mechi_kubernetes::yaml;
 use mechi_model::json::Json;
@@ -22,7 +22,7 @@ const LOCK: &str = "mechi-control.lock";
 /// Holds the API's address. It is written once the store serves, so it also proves that the folder had a store.
 const ADDRESS: &str = "address";
 
-/// Writes a file that only its owner can read. It never replaces one, which may be the user's own kubeconfig.
+/// Writes a file that only its owner can read. Fails if the file exists, since it may be the user's own kubeconfig.
 pub(crate) fn write_new(path: &Path, text: &str) -> Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     if file.as_ref().is_err_and(|error| error.kind() == ErrorKind::AlreadyExists) {
@@ -36,8 +36,8 @@ pub(crate) fn write_new(path: &Path, text: &str) -> Result<()> {
 
 /// Writes a kubeconfig that outlives this process.
 ///
-/// In the file of an earlier start, only the cluster's entry is updated, so the user's additions stay. Any other file
-/// is an error, unless `may_replace` is set.
+/// If an earlier start wrote the file, only the cluster's entry is updated, so the user's additions stay. Any other
+/// existing file is an error, unless `may_replace` is set.
 pub(super) fn keep_kubeconfig(path: &Path, text: &str, may_replace: bool) -> Result<()> {
     let old_bytes = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return replace(path, text),
@@ -82,7 +82,7 @@ impl DataDir {
 
         let names = file_names(&path).with_context(|| format!("list {shown}"))?;
         let store = path.join("store");
-        let has_store = store.join(PLAN).exists();
+        let has_store = store.join(STORE_MARKER).exists();
         let is_own = has_store || names.iter().any(|name| name == LOCK);
         let is_empty = names.iter().all(|name| name == "lost+found");
         ensure!(
@@ -97,7 +97,7 @@ impl DataDir {
         // Creating a new store here would silently replace the cluster with an empty one.
         let had_store = path.join(ADDRESS).try_exists()?;
         if had_store && !has_store {
-            let missing = if store.exists() { store.join(PLAN) } else { store };
+            let missing = if store.exists() { store.join(STORE_MARKER) } else { store };
             bail!(
                 "{} is missing: put it back, or name a new --data-dir, with --restore for a backup",
                 missing.display()

@@ -51,7 +51,7 @@ fn routable(text: &str) -> Result<IpAddr, &'static str> {
 }
 
 impl Addresses {
-    /// The address of a listener for its certificate and for kubeconfigs.
+    /// The address that clients use to reach a listener. It goes into the API's certificate and into kubeconfigs.
     pub(super) fn advertised(self, socket: &TcpListener) -> Result<SocketAddr> {
         let own = socket.local_addr()?;
         Ok(SocketAddr::new(self.advertise_address.unwrap_or(own.ip()), own.port()))

@@ -4,7 +4,7 @@ use super::flags::{Addresses, Nodes};
 use super::history::History;
 use super::roles::spawn_roles;
 use crate::election::Election;
-use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_START_LOOK};
+use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_START_POLL};
 use crate::metrics::Metrics;
 use crate::nodes;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -103,7 +103,7 @@ async fn wait_for_nodes(kv: &Local, nodes: &Nodes, tasks: &mut JoinSet<()>) -> R
         let key = ObjectKey::new(Kind::Node, "", &name).to_string();
         while kv.with(|store| store.get(key.as_bytes()).is_none()) {
             ensure!(tasks.try_join_next().is_none(), "a part of the control plane has ended during the start");
-            tokio::time::sleep(NODES_START_LOOK).await;
+            tokio::time::sleep(NODES_START_POLL).await;
         }
     }
     Ok(())

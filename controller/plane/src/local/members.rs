@@ -14,9 +14,9 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{sleep, timeout};
 
 /// The file that marks the folder of `mechi local`.
-pub(super) const PLAN: &str = "mechi-local.json";
+pub(super) const STORE_MARKER: &str = "mechi-local.json";
 
-/// Parts of the lines in which `mechi local` reports a problem during its start. The other lines list the members.
+/// Substrings that identify a problem in the startup output of `mechi local`. Its other lines only list the members.
 const PROBLEM_MARKERS: [&str; 3] = [" ended (", " says: ", " has no data: "];
 
 /// A running `mechi local`.
@@ -84,21 +84,22 @@ fn local_command(program: &Path, folder: &Path, count: Option<u8>, restore: Opti
         command.arg("--restore").arg(snapshot);
     }
 
-    let is_new_cluster = !folder.join(PLAN).try_exists()?;
+    let is_new_cluster = !folder.join(STORE_MARKER).try_exists()?;
     if is_new_cluster {
         command.arg("--base-port=0").arg(format!("--members={}", count.unwrap_or(1)));
     } else if let Some(count) = count {
         command.arg(format!("--members={count}"));
     }
 
-    // These variables configure a single member. All members would inherit its ports or its directory.
+    // Remove the `ETCD_*` variables. They are meant for one member, and would give all members the same ports or
+    // directory.
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"ETCD_") {
             command.env_remove(name);
         }
     }
 
-    // In its own process group the store gets no Ctrl-C, so the leaders can still resign.
+    // A separate process group shields the store from Ctrl-C. It must keep running until our leaders have resigned.
     command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
     Ok(command)
 }

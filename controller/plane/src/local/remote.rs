@@ -116,7 +116,8 @@ fn table(objects: &[Value]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Pads a cell with spaces. The server's response decides the width, and `format!` panics at a very large one.
+/// Pads a cell with spaces. We avoid `format!`, which panics on a very large width: the width depends on the server's
+/// response.
 fn padded(cell: &str, width: usize) -> String {
     cell.to_owned() + &" ".repeat(width.saturating_sub(cell.chars().count()))
 }

@@ -94,7 +94,7 @@ pub struct Up {
 type Ready = watch::Sender<Option<PathBuf>>;
 
 impl Up {
-    /// Runs until `stop` is set. Returns whether the auditor found no violation; it only checks a store in memory.
+    /// Runs until `stop` is set. Returns `false` if the auditor found a violation. Only an in-memory store is audited.
     pub async fn run(self, stop: watch::Receiver<bool>) -> Result<bool> {
         let (ready, kubeconfig) = watch::channel(None);
         if !self.real_node {
@@ -118,7 +118,7 @@ impl Up {
         }
     }
 
-    /// Returns the network of Services, unless only the store of an existing cluster knows it.
+    /// Returns the network of Services, or `None` if it has to be read from an existing cluster's store.
     fn known_service_network(&self) -> Result<Option<Network>> {
         let has_own_store = self.data_dir.as_ref().is_some_and(|folder| folder.join("store").exists());
         let is_new_cluster = !has_own_store && !self.store.has_endpoints();
@@ -226,7 +226,8 @@ impl Up {
         ready: &Ready,
         mut stop: watch::Receiver<bool>,
     ) -> Result<()> {
-        migrate::ready(&self.store, true, &mut stop).await?;
+        let may_lead = true;
+        migrate::ready(&self.store, may_lead, &mut stop).await?;
         if folder.is_none() {
             // A member that is down must not delay the start.
             tokio::spawn(self.store.clone().warn_if_open());
@@ -257,7 +258,8 @@ impl Up {
             };
             let path = std::path::absolute(path)?;
             let text = credentials.kubeconfig(address, TESTED_USER, &api.administrator_token(TESTED_USER));
-            keep_kubeconfig(&path, &text, self.kubeconfig.is_none())?;
+            let may_replace = self.kubeconfig.is_none();
+            keep_kubeconfig(&path, &text, may_replace)?;
             announce(address, &path, ready)?;
 
             tokio::select! {
