@@ -14,8 +14,8 @@ use crate::types::node::Namespace;
 use serde_json::{Value, json};
 
 /// Builds the transaction that creates an object, with the same defaults and validation as for a user's request. The
-/// object must already have a name and a namespace. `reconciled_uid` is the uid of the object being reconciled, from which the
-/// new uid is derived.
+/// object must already have a name and a namespace. `reconciled_uid` is the uid of the object being reconciled, from
+/// which the new uid is derived.
 ///
 /// # Errors
 ///

@@ -32,8 +32,8 @@ impl IntOrPercent {
         digits.parse().ok()
     }
 
-    /// Resolves the value: an integer is returned as is, and a percentage is applied to `total`, rounding up if `round_up` is
-    /// set. Returns `None` if the text is not a percentage.
+    /// Resolves the value: an integer is returned as is, and a percentage is applied to `total`, rounding up if
+    /// `round_up` is set. Returns `None` if the text is not a percentage.
     pub fn of(&self, total: i32, round_up: bool) -> Option<i32> {
         if let Self::Int(number) = self {
             return Some(*number);
