@@ -2,7 +2,8 @@
 //!
 //! A downgrade lowers the level while the members still run the newer version. It is refused if the state contains
 //! anything that the older version would lose. The log may still contain entries which that version cannot read, so
-//! [`State::downgraded_at`] notes the last of them, and a snapshot must cover it before the older version starts.
+//! [`State::downgraded_at`] records the last such entry. A snapshot must cover that entry before the older version
+//! starts.
 
 use super::state::State;
 use super::{Answered, Outcomes};
@@ -46,8 +47,8 @@ pub(super) fn lower(state: &mut State, level: u32, index: Index, out: &mut Outco
     if level < feature_level::USERS {
         state.auth = Auth::default();
     }
-    // Stop stamping changes with an author and a time. If the new level supports stamps, the next command sets one
-    // again.
+    // Stop stamping changes with an author and a time. If the new level supports stamps, stamping resumes with the next
+    // command.
     state.mvcc.set_stamp(Stamp::default());
 
     state.feature_level = level;

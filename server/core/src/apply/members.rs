@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - A removed member leaves the list at once. Its record stays until it has also left the configuration, because the
-//!   others may need its URLs to get its vote until then.
+//! - A removed member leaves the list at once. Its record is kept until it has also left the configuration: until then,
+//!   the other members may need its vote, and so its URLs.
 //! - The id of a removed member is never added again.
 
 use super::digest_links::{link, status_code};
@@ -191,7 +191,7 @@ pub(super) fn remove(state: &mut State, id: u64, out: &mut Outcomes) -> Result<R
     Ok(Response::Internal)
 }
 
-/// Removes a member from the list, unless that would cost the quorum.
+/// Removes a member from the list, unless the running members would then be too few for a quorum.
 pub(super) fn remove_guarded(
     state: &mut State,
     request: &mechipb::GuardedRemove,

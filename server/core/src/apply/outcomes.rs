@@ -58,7 +58,7 @@ impl Outcomes {
     }
 }
 
-/// An event from checking one command against a quota rule, with the command's context.
+/// An event that the quota check of a command has emitted, with details of that command.
 #[derive(Debug, PartialEq)]
 pub struct QuotaEvent {
     /// The event.

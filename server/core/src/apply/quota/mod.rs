@@ -108,8 +108,8 @@ impl RemovedBranch {
     }
 }
 
-/// Empties the branch of a txn that is not expected to run, if the callback `find_refusal` refuses the events of its
-/// puts.
+/// Empties the branch of a txn that is not expected to run, if its puts would be refused. `find_refusal` decides that
+/// from their quota events.
 ///
 /// The branch that is expected to run is covered by [`predict`]: if it breaks a rule, the whole request is refused.
 pub fn remove_refused_branch(
