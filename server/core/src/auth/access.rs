@@ -46,7 +46,7 @@ pub enum Checked {
     Never,
     /// When it arrives, on the state of the member that serves it.
     OnArrival,
-    /// With the data that it reads or writes: when it is applied, or under the lock of its read.
+    /// When it accesses its data: a write when it is applied, and a read while it holds the lock on the state.
     WithData,
 }
 
@@ -98,7 +98,7 @@ declare! {
         QuotaSetRequest, QuotaDeleteRequest;
 }
 
-/// Declares requests whose accesses depend on their content. All are checked with their data.
+/// Declares requests whose accesses depend on their content. All are [`Checked::WithData`].
 ///
 /// A row looks like a closure. Its parameters name the request, and the `check` of [`Accesses::accesses`].
 macro_rules! declare_by_content {

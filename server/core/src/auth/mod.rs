@@ -37,9 +37,9 @@ pub enum Caller<N = Arc<str>> {
         /// The auth revision (a counter of changes to users and roles) at which the client proved its identity.
         revision: u64,
     },
-    /// A user who connects from another machine, to a member whose only protection from the network is passwords.
-    /// Disabling authentication must not expose such a member, so this caller is refused while authentication is
-    /// disabled. The log records it as a [`Caller::User`].
+    /// A user on another machine, if this member is protected from the network only by passwords. This caller is
+    /// refused while authentication is disabled, since the member would otherwise be open to anyone. The log records it
+    /// as a [`Caller::User`].
     Remote {
         /// The user's name.
         name: N,
