@@ -9,8 +9,8 @@ pub(crate) const IEEE: u32 = 0xedb8_8320;
 /// The reflected polynomial of CRC-32C.
 pub(crate) const CASTAGNOLI: u32 = 0x82f6_3b78;
 
-/// Flips the bit of `bytes` that explains `difference`, the XOR of their CRC and the wanted one. Returns whether there
-/// is such a bit.
+/// Finds the flipped bit in `bytes` and flips it back. `difference` is the computed CRC XOR the stored CRC. Returns
+/// false if no single bit explains it.
 ///
 /// Other damage is mistaken for a flipped bit with a probability of `8 * bytes.len()` in 2^32.
 pub(crate) fn correct(bytes: &mut [u8], polynomial: u32, difference: u32) -> bool {
