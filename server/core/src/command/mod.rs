@@ -203,9 +203,9 @@ pub fn check_delete(delete: &pb::DeleteRangeRequest) -> Result<(), Error> {
 /// Checks a txn and its nested txns, read-only ones too.
 ///
 /// The rules are those of `checkTxnRequest` and `checkIntervals` in etcd's `v3rpc/key.go`. A txn's size is the length
-/// of its longest list: the compares, or one of the two branches. A nested txn is bounded by `ops_max` less the sizes
-/// of the txns around it. Unlike in etcd, nesting ends at [`TXN_DEPTH_MAX`] levels, because entries are decoded with
-/// bounded recursion.
+/// of its longest list: the compares, or one of the two branches. The sizes of a nested txn and of all enclosing txns
+/// must add up to at most `ops_max`. Unlike in etcd, nesting ends at [`TXN_DEPTH_MAX`] levels, because entries are
+/// decoded with bounded recursion.
 ///
 /// # Errors
 ///
@@ -243,8 +243,8 @@ fn ops_of_both_branches(txn: &pb::TxnRequest) -> impl Iterator<Item = Option<&Op
     txn.success.iter().chain(&txn.failure).map(|op| op.request.as_ref())
 }
 
-/// Whether an entry's `data` is a batch of only puts, deletes and txns of single keys at the newest revision. The time
-/// to apply such a batch depends on its size alone.
+/// Whether an entry's `data` is a batch that contains only puts, deletes and txns, none of which accesses a key range
+/// or an old revision. The time to apply such a batch depends on its size alone.
 pub fn writes_single_keys(data: &Bytes) -> bool {
     let Ok(batch) = decode(data) else { return false };
     batch.commands.iter().all(|command| match &command.request {
@@ -280,7 +280,7 @@ pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
     ops_of_both_branches(txn).all(|op| matches!(op, Some(Op::RequestRange(range)) if range.serializable))
 }
 
-/// Bytes that a request counts against the quota at most; 0 if it cannot grow the store.
+/// The most bytes that a request can count against the quota; 0 if it cannot grow the store.
 ///
 /// As in etcd's `storage/quota.go`, a put costs its key, its value and [`PUT_OVERHEAD_BYTES`]. A txn costs its costlier
 /// branch, and a lease [`LEASE_BYTES`].
