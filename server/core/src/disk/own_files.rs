@@ -1,4 +1,4 @@
-//! The names that Mechi makes in each of its folders, and the one function that cleans them up.
+//! Lists the files that Mechi creates in each of its folders, and deletes only those.
 //!
 //! Operators keep their own files beside a member's, such as backups in `member/snap`. So a clean-up never deletes a
 //! folder blindly. It deletes the names that are listed here, and removes the folder only if it is then empty.
@@ -121,8 +121,8 @@ pub struct Removal {
     pub has_failed: bool,
 }
 
-/// Deletes `name` in `dir`, if Mechi makes that name in this kind of `folder`. In a subfolder, it deletes only Mechi's
-/// own names, too. The removal is not durable yet.
+/// Deletes `name` in `dir`, but only if Mechi creates such a name in this kind of `folder`. A subfolder is cleaned up
+/// recursively by the same rule. The removal is not durable yet.
 pub fn remove(disk: &impl Disk, folder: Folder, dir: &str, name: &str) -> Removal {
     if !folder.owns(name) {
         return Removal::default();

@@ -85,7 +85,7 @@ pub(super) struct Inode {
     pub(super) durable: Vec<u8>,
     pub(super) current: Vec<u8>,
     pub(super) pending: Vec<Write>,
-    /// The content of sectors before their last durable change, by their numbers.
+    /// Maps a sector's number to its content before its last durable change.
     pub(super) overwritten: BTreeMap<usize, [u8; SECTOR_BYTES]>,
 }
 
