@@ -6,8 +6,8 @@
 //! Another program that is still writing would take the released space, and the database would then fail in the middle
 //! of a write. So on a full disk the keeper first releases a small amount, the *probe*, and releases more only if that
 //! space stays free. It probes only while work is waiting for space, since a program that writes slowly would otherwise
-//! get the ballast piece by piece.
-//! A disk that is not full yet counts as contested too, while its free space falls quickly.
+//! get the ballast piece by piece. Space that another program may take is *contested*. That also applies before the
+//! disk is full, if its free space is falling quickly.
 
 use super::free_space::Pressure;
 use super::usage::Usage;
@@ -22,7 +22,8 @@ const PROBE_FRACTION: u64 = 16;
 /// The state of the ballast between two steps of the keeper. The host measures the file's size.
 #[derive(Default)]
 pub(super) struct Ballast {
-    /// The time since which every measurement has found at least half a probe's size free, and no large drop.
+    /// When the free space became stable. Since then, it has stayed at half a probe or more, and has not dropped
+    /// sharply.
     free_since: Option<Duration>,
     /// The highest available space since the last large drop.
     peak_available_bytes: u64,
@@ -51,7 +52,7 @@ impl Ballast {
         self.denied_at.is_some()
     }
 
-    /// Starts the observation again if the available space has dropped by more than `tolerated_bytes`.
+    /// Resets `free_since` if the available space has dropped by more than `tolerated_bytes`.
     fn observe(&mut self, available_bytes: u64, tolerated_bytes: u64) {
         if self.peak_available_bytes.saturating_sub(available_bytes) > tolerated_bytes {
             self.free_since = None;

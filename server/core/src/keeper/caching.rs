@@ -31,8 +31,8 @@ pub(super) struct Caching {
     /// The revision up to which history is evicted.
     history_evicted_through: i64,
     rounds: [Round; 2],
-    /// For each queue, how many keys the current eviction has yet to visit; `None` until it reaches the queues. We
-    /// cannot simply run until the queues are empty, because unflushed keys are queued again.
+    /// For each queue, how many keys the current eviction has yet to visit; `None` while it is still evicting the
+    /// oldest values. We cannot simply run until the queues are empty, because unflushed keys are queued again.
     keys_to_drain: Option<[usize; 2]>,
     slice_size: SliceSize,
     pub(super) pause: Pause,
@@ -42,7 +42,7 @@ pub(super) struct Caching {
 #[derive(Clone, Copy, Default)]
 struct Round {
     began: Duration,
-    /// The newest revision at that moment. A value that was written later is too young to leave.
+    /// The newest revision at that moment. Values written later are not evicted in this round.
     revision: i64,
     keys_left: usize,
 }
@@ -149,7 +149,8 @@ impl Caching {
         Ok(has_more)
     }
 
-    /// Evicts one slice of queued values, even if clients read them. Returns false at the `target`, or if none is left.
+    /// Evicts one slice of queued values, even if clients read them. Returns false if memory is down to `target`, or if
+    /// no queued key is left to visit.
     fn drain_queues(&mut self, host: &impl Host, target: u64) -> bool {
         let count_queued = || Queue::ALL.map(|queue| host.state().mvcc.queued(queue));
         let mut keys_left = self.keys_to_drain.unwrap_or_else(count_queued);
@@ -170,7 +171,8 @@ impl Caching {
         true
     }
 
-    /// Visits one slice of a round that has reached its `age`, or begins the next round. Returns true after a slice.
+    /// Visits one slice of the queue's current round, once the round is at least `age` old. If the round is finished,
+    /// begins the next one. Returns whether it visited any keys.
     fn age_queue(&mut self, host: &impl Host, queue: Queue, age: Duration) -> bool {
         let round = self.rounds[queue as usize];
         let now = host.now();

@@ -47,7 +47,7 @@ pub(super) struct RoomBelowBounds {
     writable: u64,
     /// Whether one of the bounds is near.
     pub(super) is_near: bool,
-    /// Whether the bound on all files would be near if the older snapshot stayed while the next one is written.
+    /// Whether three snapshots at once (the two kept ones and the next) would bring the files near their total bound.
     pub(super) is_near_with_third_snapshot: bool,
 }
 
@@ -92,7 +92,7 @@ impl<D: Disk> Keeper<D> {
     /// Updates the peak, and compares the files with the bounds. The next flush, merge and snapshot are treated as if
     /// they were already on disk.
     pub(super) fn room_below_bounds(&mut self, host: &impl Host, usage: &Usage) -> RoomBelowBounds {
-        // Revisions that an open view keeps from the sweep count as live: a slow reader must not stop writes.
+        // Compacted revisions count as live while an open view still needs them: a slow reader must not stop writes.
         self.bound.peak_bytes = self.bound.peak_bytes.max(self.unsweepable_bytes(usage));
         let total_max = self.bound_bytes(DISK_LIVE_MULTIPLE);
         let wal_max = self.bound_bytes(WAL_LIVE_MULTIPLE);
@@ -122,7 +122,7 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// The bound that allows this `multiple` of the peak.
+    /// Computes a bound: a fixed amount, plus `multiple` times the peak size of the live data.
     fn bound_bytes(&self, multiple: u64) -> u64 {
         let log_bytes = self.policy.snapshot_log_bytes.saturating_mul(SNAPSHOT_LOG_MULTIPLE);
         let fixed_bytes = self.policy.disk_fixed_bytes.max(log_bytes);

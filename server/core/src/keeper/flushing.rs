@@ -1,7 +1,7 @@
 //! Decides when to flush changes to the database, and writes the flush slice by slice.
 //!
-//! The WAL already makes a change durable. Its flush lets the value leave memory, and a checkpoint at the end of a
-//! flush shortens the next replay, frees merged generations, and is the source of a snapshot.
+//! The WAL already makes a change durable. Flushing it allows its value to be evicted from memory. A flush may end with
+//! a checkpoint, which shortens the next replay, frees merged generations, and can become a snapshot.
 //!
 //! The database does not survive a full disk. So a flush begins only if all of it fits, and it ends early if another
 //! program takes the space meanwhile.

@@ -1,13 +1,13 @@
 //! Keeps a member from filling its own disk, and lets it free space on a disk that another program has filled.
 //!
-//! Everything that frees space needs temporary space first: a snapshot before the WAL is trimmed, a merge and a
-//! checkpoint before generations are removed. So *growth*, meaning writes that add data, must leave four *reserves*
-//! free: for the next flush, for the next snapshot, for the [ballast](super::ballast), and the *upkeep*, which is room
-//! in the WAL for deletes.
+//! Everything that frees space needs temporary space first: trimming the WAL requires a new snapshot, and removing
+//! generations requires a merge and a checkpoint. So *growth*, meaning writes that add data, must leave four *reserves*
+//! free. They are for the next flush, the next snapshot, the [ballast](super::ballast), and *upkeep* (room in the WAL
+//! for deletes).
 //!
 //! A compaction can touch every chunk, so the snapshot's reserve is usually a whole snapshot. While the WAL is small, a
-//! snapshot would free little, and a smaller reserve suffices: the larger of half a snapshot and the chunks that are
-//! already known to need rewriting.
+//! snapshot would free little, and a smaller reserve suffices. It covers the chunks that are already known to need
+//! rewriting, and at least half a snapshot.
 //!
 //! When no room is left, writes wait for the keeper. If that does not help soon, the member is *short* of room: it
 //! refuses growth, but lets all other entries, such as deletes, proceed again.
@@ -76,7 +76,7 @@ impl Shortage {
         if growth_bytes >= margin {
             self.exhausted_since = None;
             self.has_had_room = true;
-            // The refusal ends at a higher threshold. Otherwise it would begin and end with every write.
+            // Accept growth again only at a higher threshold, so that `is_short` does not flip with every write.
             if growth_bytes >= 2 * margin {
                 self.is_short = false;
             }
@@ -113,7 +113,7 @@ pub(super) struct Headroom {
     pub(super) pressure: Pressure,
     /// The disk space that growth may still take.
     growth_bytes: u64,
-    /// The free space and the ballast, less the needs of the next flush.
+    /// The space that would be free after the next flush, if the whole ballast were released.
     usable_bytes: u64,
     /// The size of a whole snapshot.
     snapshot_bytes: u64,
@@ -159,23 +159,23 @@ impl<D: Disk> Keeper<D> {
         // Growth and the next snapshot share the rest. A snapshot in progress has already taken a part of its reserve.
         let shared_bytes = available_bytes.saturating_sub(other_reserves);
         let written_bytes = self.snapshotting.written_bytes();
-        let room_beside = |reserve: u64| shared_bytes.saturating_sub(reserve.saturating_sub(written_bytes));
+        let room_after = |reserve: u64| shared_bytes.saturating_sub(reserve.saturating_sub(written_bytes));
         let snapshot_bytes = whole_snapshot_bytes(host, usage);
-        let room_beside_snapshot = room_beside(snapshot_bytes);
+        let room_after_snapshot = room_after(snapshot_bytes);
 
         // While the WAL is small, a smaller snapshot reserve suffices. Allow additional growth on that basis, but only
         // up to the amount at which the WAL stops being small.
-        let mut growth_bytes = room_beside_snapshot;
+        let mut growth_bytes = room_after_snapshot;
         let small_log_growth = (2 * self.tight_log_bytes(usage)).saturating_sub(usage.new_log_bytes) * DISK_COPIES;
         if growth_bytes < small_log_growth {
             let small_reserve = self.unshared_bytes(host, usage).max(snapshot_bytes / 2);
-            growth_bytes = growth_bytes.max(room_beside(small_reserve).min(small_log_growth));
+            growth_bytes = growth_bytes.max(room_after(small_reserve).min(small_log_growth));
         }
 
         let wal_disk_growth = self.wal_disk_growth_bytes(space);
         let growth_bytes = if self.ballast.is_denied() { 0 } else { growth_bytes.min(wal_disk_growth) };
         Headroom {
-            pressure: self.pressure(growth_bytes, room_beside_snapshot.min(wal_disk_growth), snapshot_bytes),
+            pressure: self.pressure(growth_bytes, room_after_snapshot.min(wal_disk_growth), snapshot_bytes),
             growth_bytes,
             usable_bytes: available_bytes.saturating_sub(flush_bytes + self.policy.store_spare_bytes),
             snapshot_bytes,
@@ -236,15 +236,15 @@ impl<D: Disk> Keeper<D> {
         free_bytes.saturating_sub(self.policy.upkeep_bytes).saturating_mul(DISK_COPIES)
     }
 
-    /// Derives the pressure from the room for growth. `room_beside_snapshot` is what remains after reserving space for
+    /// Derives the pressure from the room for growth. `room_after_snapshot` is what remains after reserving space for
     /// a whole snapshot.
-    fn pressure(&self, growth_bytes: u64, room_beside_snapshot: u64, snapshot_bytes: u64) -> Pressure {
+    fn pressure(&self, growth_bytes: u64, room_after_snapshot: u64, snapshot_bytes: u64) -> Pressure {
         let margin = self.policy.margin_bytes();
         if growth_bytes < margin || self.is_short() {
             Pressure::Exhausted
-        } else if room_beside_snapshot < 2 * margin {
+        } else if room_after_snapshot < 2 * margin {
             Pressure::Pressed
-        } else if room_beside_snapshot < self.policy.upkeep_bytes.max(snapshot_bytes / 2) {
+        } else if room_after_snapshot < self.policy.upkeep_bytes.max(snapshot_bytes / 2) {
             Pressure::Tight
         } else {
             Pressure::None
@@ -252,7 +252,7 @@ impl<D: Disk> Keeper<D> {
     }
 }
 
-/// Estimates the size of a snapshot that shares no chunk. The database shows how well the records compress.
+/// Estimates the size of a snapshot that shares no chunk. The records should compress about as well as in the database.
 fn whole_snapshot_bytes(host: &impl Host, usage: &Usage) -> u64 {
     host.catalog().generations().map(Generation::stored_live_bytes).sum::<u64>() + usage.unflushed_bytes
 }

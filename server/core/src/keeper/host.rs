@@ -123,7 +123,7 @@ pub enum Event<'a> {
     Short {
         /// Whether it refuses from now on.
         is_short: bool,
-        /// The measurement that has decided it.
+        /// The free space at the time of this decision.
         space: FreeSpace,
     },
     /// The host must pass this to the member as [`Input::Room`](crate::input::Input::Room).

@@ -32,7 +32,7 @@ impl<D: Disk> Keeper<D> {
             return Ok(false);
         }
 
-        // A new merge waits for the sweep, so that it does not copy records that are about to die.
+        // A new merge waits for the sweep, so that it does not copy records that are about to be removed.
         let may_begin = is_swept || self.may_merge_before_sweep(host, usage);
         if !host.catalog().wants_merge(may_begin, &self.repairs.generations) {
             return Ok(false);

@@ -4,9 +4,9 @@
 //! database, evicts flushed values, sweeps compacted revisions, merges generations, and takes the snapshots that let
 //! the WAL be trimmed. If that does not keep up, or the disk fills, it tells the member to slow down or refuse writes.
 //!
-//! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. Writes stall if the
-//! flush falls behind, and the flush gets only one slice per step, so writes cannot outrun the other jobs either. The
-//! server runs the steps on a thread, and the simulator as events. Both implement [`Host`].
+//! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. All jobs thus keep pace
+//! with the flush. Since writes stall when the flush falls behind, they cannot outrun any job. The server runs the
+//! steps on a thread, and the simulator as events. Both implement [`Host`].
 //!
 //! # Invariants
 //!
@@ -64,7 +64,7 @@ pub struct Files<D> {
     pub snapshots: String,
     /// The database's folder, for reports of damage.
     pub store: String,
-    /// The member, as the author of its snapshots.
+    /// This member's id, which its snapshots record as their author.
     pub member: u64,
 }
 

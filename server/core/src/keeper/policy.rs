@@ -1,4 +1,4 @@
-//! The sizes and times by which the keeper decides. The simulator scales them down.
+//! The keeper's size and time thresholds. The simulator scales them down.
 
 use crate::limits;
 use std::time::Duration;
@@ -154,9 +154,9 @@ impl Policy {
     /// Whether the older snapshot and its WAL may stay beside the newest.
     ///
     /// `used` counts the bytes of the snapshots, of the WAL, and of a snapshot that is about to be written. `coming`
-    /// counts the bytes by which the WAL grows until the older snapshot is removed anyway. With the overhead of spare
-    /// segments and ballast, they must stay below a multiple of the `live` bytes. That bound does not apply while
-    /// `used` is small.
+    /// counts the bytes by which the WAL grows until the older snapshot is removed anyway. The older snapshot stays if
+    /// `used + coming + overhead` is below a multiple of the `live` bytes, where `overhead` covers spare segments and
+    /// the ballast. That bound does not apply while `used` is small.
     pub(super) fn keeps_older(&self, used: u64, coming: u64, live: u64) -> bool {
         let overhead = self.segment_bytes * limits::DISK_OVERHEAD_SEGMENTS;
         let (numerator, denominator) = limits::SNAPSHOT_DISK_LIVE_RATIO;
@@ -183,7 +183,7 @@ impl MemoryBudget {
         self.limit - self.limit / 8
     }
 
-    /// The budget when `floor` bytes cannot leave memory, such as the index.
+    /// Raises the budget, if necessary, to allow for `floor` bytes that cannot be evicted, such as the index.
     ///
     /// An eighth of the limit stays available on top of `floor`. Otherwise a large index would cause a flush for every
     /// entry.

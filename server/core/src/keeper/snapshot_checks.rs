@@ -21,8 +21,8 @@ impl<D: Disk> Keeper<D> {
         };
     }
 
-    /// Checks the newest manifest. If no entry was applied since that snapshot, a request for a new snapshot is
-    /// answered with it, so it must be intact.
+    /// Checks the newest manifest. It must be intact, because a request for a new snapshot reuses the newest one if no
+    /// entry has been applied since.
     pub fn check_newest_manifest(&mut self, host: &impl Host) {
         if let Some(name) = self.snapshots.last().map(Manifest::name) {
             self.check_manifest(host, &name);

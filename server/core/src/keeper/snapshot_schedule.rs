@@ -23,7 +23,7 @@ const MERGE_DELAY_MULTIPLE: u64 = 3;
 /// On a tight disk, a snapshot is due once 1/n of the live data was deleted since the last snapshot.
 const TIGHT_DELETED_FRACTION: u64 = 8;
 
-/// Once a full disk has room again, the pause after the failure shrinks to 1/n of its length.
+/// A snapshot that failed on a full disk is retried after 1/n of the usual pause, if the disk has room again.
 const FULL_RETRY_FRACTION: u32 = 10;
 
 impl<D: Disk> Keeper<D> {
@@ -62,7 +62,8 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Whether space runs out, or writes go on although the WAL is well past the size that triggers a snapshot.
+    /// Whether a snapshot is overdue: either space is running out, or the WAL is well past the snapshot threshold and
+    /// still growing.
     pub(super) fn is_snapshot_overdue(&self, usage: &Usage) -> bool {
         let trigger = self.policy.snapshot_trigger_bytes(usage.live_bytes);
         let minimum = self.policy.snapshot_log_bytes;

@@ -21,8 +21,8 @@ use std::time::Duration;
 /// The pause after a slice, as a multiple of the slice's time. It leaves CPU time for requests on a small machine.
 const PAUSE_MULTIPLE: u32 = 1;
 
-/// Used instead of `PAUSE_MULTIPLE` on a member without writes. Its WAL does not grow, so the snapshot can wait, and
-/// leave the disk and the database's cache to reads.
+/// Used instead of `PAUSE_MULTIPLE` on a member without writes. Its WAL does not grow, so the snapshot is not urgent,
+/// and should not compete with reads for the disk and the database's cache.
 const IDLE_PAUSE_MULTIPLE: u32 = 9;
 
 /// The state of snapshots between two steps.
@@ -47,7 +47,7 @@ struct Attempt<D> {
     began: Duration,
 }
 
-/// The end of an attempt that has made no snapshot.
+/// A failed attempt.
 #[derive(Clone, Copy)]
 pub(super) struct Failure {
     pub(super) at: Duration,

@@ -91,7 +91,7 @@ impl<D: Disk> Keeper<D> {
         Ok(status)
     }
 
-    /// Whether a further compaction came during the sweep. If that keeps happening, the sweep never ends.
+    /// Whether another compaction was applied during the sweep. If that keeps happening, the sweep never ends.
     pub(super) fn is_sweep_overtaken(&self, host: &impl Host) -> bool {
         self.sweeping.pace.as_ref().is_some_and(|pace| host.state().mvcc.compact_revision() > pace.compacted)
     }
