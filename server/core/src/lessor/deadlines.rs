@@ -1,7 +1,7 @@
 //! Tracks when each lease expires. Only the leader does this, using its own monotonic clock.
 //!
-//! The replicated state decides which leases exist. [`Deadlines::promote`] takes them over, and the events of applied
-//! entries keep them up to date. This module ends no lease itself: it only returns the expiries and checkpoints to
+//! The replicated state decides which leases exist. [`Deadlines::promote`] copies that list, and the events of applied
+//! entries keep the copy up to date. This module ends no lease itself: it only returns the expiries and checkpoints to
 //! propose. Two queues order the leases by the time of their expiry and of their next checkpoint, so that the work for
 //! one lease is O(log n).
 //!
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Milliseconds between two checkpoints of a lease's remaining time: five minutes, as in etcd.
 pub const CHECKPOINT_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 
-/// Times the leases of the replicated state while this member leads.
+/// Tracks the deadlines of all leases while this member leads.
 #[derive(Debug)]
 pub struct Deadlines {
     /// The term in which this member leads; `None` if it does not.
@@ -118,8 +118,8 @@ impl Deadlines {
         }
     }
 
-    /// Begins to time the leases of the state. This member must be the leader, and must have applied an entry of its
-    /// own term.
+    /// Starts a countdown for each of the `leases`. This member must be the leader, and must have applied an entry of
+    /// its own term.
     ///
     /// A lease starts with the time of its last checkpoint, or with its whole TTL if it has none. It gets `extend_ms`,
     /// an election timeout, on top: the old leader may have renewed it until the last moment.
@@ -143,7 +143,7 @@ impl Deadlines {
         *self = Self::new(self.checkpoint_queue.interval_ms);
     }
 
-    /// The term in which this member times the leases; `None` if it does not.
+    /// The term in which this member tracks deadlines; `None` if it does not.
     pub fn term(&self) -> Option<Term> {
         self.term
     }

@@ -1,10 +1,10 @@
 //! The lessor: on the leader, it renews leases and decides when they end.
 //!
 //! A lease must not end before its TTL has passed since its last acknowledged renewal. Renewals are too frequent for
-//! the log, so only the leader knows of them, and times the leases on its own clock ([`deadlines`]). But a member may
-//! believe that it leads when it no longer does, and a new leader knows none of the earlier renewals. Four rules deal
-//! with that. The first three rely on a *read point*: a read index that a quorum has confirmed, and that this member
-//! has applied.
+//! the log, so only the leader knows of them. It tracks the leases' deadlines on its own clock ([`deadlines`]). But a
+//! member may believe that it leads when it no longer does, and a new leader knows none of the earlier renewals. Four
+//! rules deal with that. The first three rely on a *read point*: a read index that a quorum has confirmed, and that
+//! this member has applied.
 //!
 //! - **Promotion.** A new leader becomes active only at a read point of its own term. It then knows every grant and
 //!   checkpoint of earlier terms, and starts each lease's countdown anew.
@@ -244,7 +244,7 @@ impl Lessor {
         }
     }
 
-    /// Whether the lessor times the leases.
+    /// Whether the lessor is tracking the leases' deadlines.
     pub(crate) fn is_active(&self) -> bool {
         self.deadlines.term().is_some()
     }
