@@ -56,7 +56,7 @@ impl Changes {
         last_index: Index,
         matched: impl Fn(MemberId) -> Option<Index>,
     ) -> Option<Move> {
-        // Without a list, the cluster is not founded yet.
+        // Wait while a joint change is in progress, or while the list is empty because the cluster is not founded yet.
         if conf.is_joint() || self.roster.voters.is_empty() {
             return None;
         }

@@ -5,7 +5,7 @@
 //! simulated time.
 //!
 //! At the centre is the [`replica`], which replicates the log and confirms reads. The member adds the duties that use
-//! the log: timing leases, comparing digests, raising the feature level and changing the configuration. These duties
+//! the log: expiring leases, comparing digests, raising the feature level and changing the configuration. These duties
 //! propose commands and request reads of their own. These internal requests use a higher range of ids than clients do,
 //! so the member can recognise their answers, and handle them itself.
 //!
@@ -271,8 +271,8 @@ impl Member {
         self.replica.log_bytes()
     }
 
-    /// When the member needs [`Input::Deadline`] to send an entry or a commit notice that it has delayed. These delays
-    /// are too short for ticks to time them.
+    /// When the member needs [`Input::Deadline`] to send an entry or a commit notice that it has delayed. Ticks are too
+    /// coarse for these short delays.
     pub fn deadline(&self) -> Option<MonoMillis> {
         self.replica.deadline()
     }

@@ -34,8 +34,8 @@ pub(crate) struct Pace {
     /// Whether the newest entry was made shortly after a commit. If so, the next commit will probably be followed by a
     /// new entry, too.
     is_streaming: bool,
-    /// When the oldest commit happened that the followers have not been told of.
-    untold_since: Option<MonoMillis>,
+    /// The time of the oldest commit that is not yet announced to the followers.
+    unannounced_since: Option<MonoMillis>,
     /// The uncommitted entries that contain forwarded commands, as (index, forwarding follower), ordered by index.
     forwarded: VecDeque<(Index, MemberId)>,
 }
@@ -70,17 +70,17 @@ impl Pace {
         }
 
         // The new entries carry the commit index to the followers.
-        self.untold_since = None;
+        self.unannounced_since = None;
     }
 
     /// Notes a higher commit index, and whether the followers were told of it. Returns the followers whose clients wait
     /// for this commit.
-    pub(crate) fn committed(&mut self, index: Index, is_told: bool) -> BTreeSet<MemberId> {
+    pub(crate) fn committed(&mut self, index: Index, is_announced: bool) -> BTreeSet<MemberId> {
         self.committed_at = Some(self.now);
-        if is_told {
-            self.untold_since = None;
-        } else if self.untold_since.is_none() {
-            self.untold_since = Some(self.now);
+        if is_announced {
+            self.unannounced_since = None;
+        } else if self.unannounced_since.is_none() {
+            self.unannounced_since = Some(self.now);
         }
 
         let committed_count = self.forwarded.partition_point(|&(forwarded, _)| forwarded <= index);
@@ -113,7 +113,7 @@ impl Pace {
     pub(crate) fn take_due_notice(&mut self, waiting: usize) -> bool {
         let is_due = waiting == 0 && self.notice_deadline().is_some_and(|deadline| self.now >= deadline);
         if is_due {
-            self.untold_since = None;
+            self.unannounced_since = None;
         }
         is_due
     }
@@ -130,7 +130,7 @@ impl Pace {
     }
 
     fn notice_deadline(&self) -> Option<MonoMillis> {
-        self.untold_since.map(|since| self.delay_end(since))
+        self.unannounced_since.map(|since| self.delay_end(since))
     }
 
     /// The end of a delay that began at `since`.
@@ -150,8 +150,8 @@ mod tests {
         pace.set_time(MonoMillis(100));
         pace.committed(8, true);
         pace.appended(commands, empty(), 9);
-        let is_told = !pace.should_defer_notice(0);
-        pace.committed(9, is_told);
+        let is_announced = !pace.should_defer_notice(0);
+        pace.committed(9, is_announced);
         pace
     }
 

@@ -1,4 +1,4 @@
-//! Remembers what each read point was requested for, until this member has applied it.
+//! Tracks the requests that wait for a read point.
 //!
 //! A *read point* is a commit index that a quorum has confirmed. Clients need one for a linearizable read, and the
 //! lessor for its decisions. Each such reader first waits for the confirmation, and then for apply to reach that index.

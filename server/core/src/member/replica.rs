@@ -75,7 +75,7 @@ impl Replica {
         self.proposals.set_wall_clock(wall_ms);
     }
 
-    /// Lets raft's timers and the deadlines of requests follow the clock.
+    /// Advances raft's timers, and checks the deadlines of requests.
     pub fn tick(&mut self, now: MonoMillis, wall_ms: i64) {
         self.wall_ms = wall_ms;
         self.is_busy = false;
@@ -335,13 +335,13 @@ impl Replica {
         }
     }
 
-    /// Whether this member appends entries that other members receive.
+    /// Whether this member is a leader that accepts proposals and has followers.
     fn leads_others(&self) -> bool {
         let conf = self.configuration();
         self.node.takes_proposals() && conf.voters.len() + conf.learners.len() > 1
     }
 
-    /// Whether this leader appends nothing now.
+    /// Whether this leader must postpone its next entry.
     fn holds_back(&self) -> bool {
         let lacks_room = self.node.is_throttled() || self.node.appendable_bytes() == 0;
         self.gathers() || self.lingers() || lacks_room
