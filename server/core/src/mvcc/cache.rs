@@ -48,7 +48,7 @@ impl Queue {
 /// The cursors and queues of eviction.
 #[derive(Default)]
 pub(super) struct Cache {
-    /// The change at which [`Mvcc::evict_history`] continues. It evicts the version that this change has replaced.
+    /// The cursor of [`Mvcc::evict_history`]: the next change whose previous version is to be evicted.
     pub(super) history_from: Revision,
     /// The next version that [`Mvcc::evict`] evicts. An earlier value is in memory only if its key is in a queue, or if
     /// it is too small to evict.

@@ -28,8 +28,8 @@ pub struct Sweep {
     pub done: bool,
     /// The versions that left the index, for [`crate::store::catalog::Catalog::remove`].
     pub removed: Vec<Summary>,
-    /// The job that computes a compaction's hash; the sweep waits for it. The caller steps the job to its end, finishes
-    /// it, and passes the result to [`Mvcc::remember_hash`]. If the caller drops the job, the sweep continues and that
+    /// The job that computes a compaction's hash; the sweep waits for it. The caller runs the job to completion, and
+    /// passes the result to [`Mvcc::remember_hash`]. If the caller drops the job, the sweep continues and that
     /// compaction has no hash.
     pub hash: Option<HashJob>,
 }

@@ -33,7 +33,8 @@ pub struct HashKv {
     pub compact_revision: i64,
     /// The newest revision that the hash covers.
     pub hash_revision: i64,
-    /// The sweep waits while this guard exists. It moves here from the job, and [`Mvcc::remember_hash`] drops it.
+    /// The sweep waits while this guard exists. [`HashJob::finish`] moves the guard here, and [`Mvcc::remember_hash`]
+    /// drops it.
     sweep_guard: Option<Arc<()>>,
 }
 
@@ -99,7 +100,7 @@ impl HashJob {
         Self { is_for_compaction: true, ..Self::between(previous_compact_revision, revision) }
     }
 
-    /// The revision beyond which [`Mvcc::sweep`] must not remove versions until this job has done its last step.
+    /// The oldest revision that this job reads. [`Mvcc::sweep`] must not pass it before the job's last step.
     pub fn floor(&self) -> i64 {
         if self.stored.is_some() { i64::MAX } else { self.compact_revision }
     }
@@ -222,8 +223,8 @@ impl CompactionHashes {
 }
 
 impl Mvcc {
-    /// Stores `hash` for later requests if it is the pending hash of a compaction, and ignores it otherwise. It may
-    /// come from the job of [`Mvcc::sweep`], or from a client's request for the same revision.
+    /// Stores `hash` for later requests if it is the pending hash of a compaction, and ignores it otherwise. The hash
+    /// may come from the job of [`Mvcc::sweep`], or from a client's request for the same revision.
     pub fn remember_hash(&mut self, hash: HashKv) {
         let CompactionHashes { stored, pending } = &mut self.hashes;
         let position = pending.iter().position(|pending| {

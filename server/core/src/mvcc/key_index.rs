@@ -20,7 +20,7 @@ const REVISION_KEY_BYTES: u64 = 17;
 /// One put or delete of a key.
 #[derive(Clone, Debug)]
 pub(super) struct Version {
-    /// The whole record, or its [stub](Record::stub). The index compares the key inside it, and has no copy of its own.
+    /// The whole record, or its [stub](Record::stub). The index reads the key from here, instead of storing a copy.
     pub(super) head: Record,
     /// The two parts of its [`Revision`].
     pub(super) main: i64,

@@ -208,8 +208,8 @@ impl Mvcc {
         self.revision
     }
 
-    /// Raises the newest revision without a change, so that clients of an earlier cluster notice that their data is
-    /// stale.
+    /// Raises the newest revision without writing a key, so that clients of an earlier cluster notice that their data
+    /// is stale.
     pub fn bump_revision(&mut self, by: i64) {
         self.revision = self.revision.saturating_add(by);
     }

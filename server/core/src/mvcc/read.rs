@@ -68,7 +68,8 @@ impl Mvcc {
         None
     }
 
-    /// Measures one slice of `range` as it was at revision `at`, and with this `compact_revision`.
+    /// Measures one slice of `range` as it was at revision `at`, leaving out the versions that are garbage at
+    /// `compact_revision`.
     ///
     /// `visit` gets each key, the bytes of its live version, and the bytes of its other retained versions. Returns the
     /// first key of the next slice.

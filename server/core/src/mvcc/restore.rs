@@ -97,7 +97,7 @@ impl Restore {
     ///
     /// # Errors
     ///
-    /// [`Fatal::EngineLost`] if the versions of a key do not follow each other.
+    /// [`Fatal::EngineLost`] if the versions of a key are not a possible sequence of puts and deletes.
     pub fn finish(self) -> Result<Restored, Fatal> {
         let Self { revision, compact_revision, rows } = self;
 

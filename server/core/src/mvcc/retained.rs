@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 
 /// The versions that the state retained when the listing began.
 ///
-/// Until the caller has read the values of these versions, the floor that it passes to [`Mvcc::sweep`] must not exceed
-/// the compact revision at which the listing began.
+/// The caller must keep these versions from being swept until it has read their values. To do so, it limits the floor
+/// of [`Mvcc::sweep`] to the compact revision at which the listing began.
 pub struct Retained {
     revision: i64,
     compact_revision: i64,

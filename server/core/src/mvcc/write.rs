@@ -82,7 +82,7 @@ impl Write<'_> {
         exists
     }
 
-    /// Takes the transaction's next sub revision for a put of `record`.
+    /// Builds the version for a put of `record`, with the transaction's next sub revision.
     fn next_version(&mut self, record: Record) -> Version {
         let sub = self.changes;
         self.changes += 1;
