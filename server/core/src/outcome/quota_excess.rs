@@ -16,7 +16,7 @@ pub enum Limit {
     WriteRate,
 }
 
-/// A limit that a write would exceed. Clients recognise the beginning of its text.
+/// A limit that a write would exceed. Clients match on the beginning of its error message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Excess {
     /// The prefix or folder that the limit is for.
