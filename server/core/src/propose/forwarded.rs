@@ -1,7 +1,7 @@
 //! The batches that other members have forwarded to this leader, until they are committed.
 //!
-//! The member that made a batch (its *author*) resends it until it sees it committed. So the leader can safely drop any
-//! batch, and should drop duplicates of a batch that it already has.
+//! The member that made a batch (its *author*) keeps resending the batch until it is committed. So the leader can
+//! safely drop any batch, and should drop duplicates of a batch that it already has.
 
 use crate::command::{self, BatchId};
 use crate::limits::FORWARDED_BYTES_MAX;

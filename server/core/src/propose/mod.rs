@@ -1,9 +1,9 @@
 //! Takes commands from a member's queue into the log, exactly once, whichever member leads.
 //!
-//! Waiting commands are packed into a *batch*, which becomes the data of one entry. The member that made a batch, its
-//! *author*, appends it if it leads, and otherwise forwards it to the leader. A message can be lost, and a new leader
-//! can drop an entry. So the author keeps the batch *open*, and sends it to each new leader, until it is committed or
-//! overdue.
+//! Waiting commands are packed into a *batch*, which becomes the data of one entry. The member that made a batch is its
+//! *author*. An author that is the leader appends the batch itself; any other forwards it to the leader. A message can
+//! be lost, and a new leader can drop an entry. So the author keeps the batch *open*, and sends it to each new leader,
+//! until it is committed or overdue.
 //!
 //! A batch may therefore reach the log more than once. Two rules make that safe:
 //!
