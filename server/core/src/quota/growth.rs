@@ -34,7 +34,7 @@ pub enum Change<'a> {
     Delete(KeyRange),
 }
 
-/// What the meter learns of a write.
+/// Reports a write's effect on a quota to the meter.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// A put to a scope with a write rate.
@@ -50,7 +50,7 @@ pub enum Event {
 pub struct Written {
     pub(super) rule: Arc<QuotaRule>,
     pub(super) key: Bytes,
-    /// The length of the key's prefix that is its scope.
+    /// The scope is `key[..scope_end]`.
     pub(super) scope_end: usize,
     /// The bytes that the put adds to the history.
     pub(super) bytes: u64,
@@ -253,7 +253,7 @@ struct ScopedPut<'a> {
     request: &'a pb::PutRequest,
     size: PutSize,
     rule: &'a Arc<QuotaRule>,
-    /// The length of the key's prefix that is its scope under this rule.
+    /// The key's scope under this rule is `key[..scope_end]`.
     scope_end: usize,
 }
 
@@ -287,7 +287,7 @@ impl ScopedPut<'_> {
         }
     }
 
-    /// The growth by this put alone, if its scope is already above its limit on bytes.
+    /// Returns the overdraft that this put alone would add, if its scope is already above the limit on bytes.
     fn growth_of_overdrawn_scope(&self, mvcc: &Mvcc) -> Option<Overdrawn> {
         // If even the whole store is within the limit, the scope's totals need not be looked up.
         let may_be_overdrawn = self.rule.bytes > 0 && mvcc.live_bytes() > self.rule.bytes;
@@ -319,7 +319,8 @@ enum Verdict {
     Exceeds(Excess),
 }
 
-/// Checks the `puts` of a write that share one scope and rule, less what the deletes among its `changes` free there.
+/// Checks one scope against one rule. `puts` are the write's puts to that scope. Their growth is offset by the keys and
+/// bytes that the deletes in `changes` free in the scope.
 fn check_scope(mvcc: &Mvcc, puts: &[ScopedPut<'_>], changes: &[Change<'_>]) -> Verdict {
     let rule = puts[0].rule;
     let new_keys = puts.iter().filter(|put| put.size.creates_key).count() as u64;

@@ -8,8 +8,8 @@ pub(super) const OVERDRAFT_KEY_BYTES_MAX: u64 = 2 * crate::limits::QUOTA_REWRITE
 /// The most scopes that may be above their limit on bytes at once. Further scopes cannot grow above their limit.
 pub(super) const OVERDRAFTS_MAX: usize = 16_384;
 
-/// The size of the *reserve*, from which deletions may borrow once a scope has used up its burst, in seconds of writing
-/// at the rule's rate. When the reserve is used up too, deletions are refused.
+/// The size of the *reserve*, in seconds of writing at the rule's rate. Deletions may borrow from the reserve once
+/// their scope has used up its burst. When the reserve is used up too, deletions are refused.
 pub(super) const RESERVE_SECONDS: u64 = 30 * 60;
 
 /// The smallest reserve in bytes, so that large objects can be deleted under a low rate, too.

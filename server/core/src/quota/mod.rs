@@ -33,7 +33,8 @@ use std::sync::Arc;
 pub struct Rules {
     /// Ascending by prefix, then by depth.
     sorted: Vec<Arc<QuotaRule>>,
-    /// For each rule, the position of its parent: the last rule before it whose prefix is a prefix of its own.
+    /// For each rule, the position of its parent: the nearest earlier rule with an enclosing prefix, such as `/a/` for
+    /// `/a/b/`.
     parents: Vec<Option<usize>>,
 }
 
@@ -41,7 +42,7 @@ pub struct Rules {
 #[derive(Clone, Copy)]
 struct Match<'a> {
     rule: &'a Arc<QuotaRule>,
-    /// The length of the key's prefix that is its scope under this rule.
+    /// The key's scope under this rule is `key[..scope_end]`.
     scope_end: usize,
 }
 

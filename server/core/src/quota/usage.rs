@@ -27,11 +27,12 @@ pub struct Sources<'a> {
     pub mvcc: &'a Mvcc,
     /// The meter of the write rates, and the time on its clock.
     pub meter: (&'a Meter, i64),
-    /// Whether the caller may read a range. Other scopes are left out.
+    /// Whether the requesting user may read a range. Other scopes are left out.
     pub may_read: &'a dyn Fn(&KeyRange) -> bool,
 }
 
-/// A measurement in progress of the rules that existed when it began. Each slice reads the newest revision at its time.
+/// A measurement in progress. It covers the rules that existed when it began, but each slice reads the current
+/// revision.
 pub struct Survey {
     /// The result so far, with one status for each rule.
     statuses: Vec<QuotaStatus>,
@@ -138,7 +139,7 @@ fn add_first_folder(
     Some(after_folder)
 }
 
-/// Adds the use of one scope to `uses`, unless the caller may not read it.
+/// Adds the use of one scope to `uses`, if the requesting user may read it.
 fn add_scope(sources: &Sources<'_>, rule: &QuotaRule, scope: &KeyRange, uses: &mut Vec<QuotaUse>) {
     if !(sources.may_read)(scope) {
         return;

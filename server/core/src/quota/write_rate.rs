@@ -3,12 +3,13 @@
 //!
 //! A write is admitted while its bucket holds less than the *burst*, a fixed number of seconds at the rule's rate.
 //! Above the burst, only the puts that Kubernetes makes to delete an object are admitted. Any client can imitate such
-//! puts, so they are limited too: they *borrow* from a fixed reserve. They fill the bucket like any write, and it must
-//! drain below the burst before ordinary writes are admitted again. Each key may borrow only a part of the reserve, so
-//! that a flood of updates to one object cannot block the deletion of other objects.
+//! puts, so they are limited too: they *borrow* from a fixed reserve. These puts also fill the bucket, which must drain
+//! below the burst before ordinary writes are admitted again. Each key may borrow only a part of the reserve, so that a
+//! flood of updates to one object cannot block the deletion of other objects.
 //!
-//! Whatever clients write, a bucket holds at most the burst, the reserve, and the writes that were in flight when each
-//! ran out. The meter is not replicated, and a restart empties it. Times are milliseconds on any monotonic clock.
+//! Whatever clients write, a bucket holds at most the burst, the reserve, and the writes that were in flight when the
+//! burst or the reserve ran out. The meter is not replicated, and a restart empties it. Times are milliseconds on any
+//! monotonic clock.
 
 use super::Rules;
 use super::deletion::may_be_terminating;
@@ -79,7 +80,8 @@ struct Loan {
 impl Bucket {
     /// The bucket at `now`, under a rule with this `rate`.
     ///
-    /// The time of a change of the rule is not known, so the bucket leaks at the higher of the old and the new rate.
+    /// If the rule's rate has changed, we do not know when, so the bucket leaks at the higher of the old and the new
+    /// rate.
     fn leaked(self, now: i64, rate: u64) -> Self {
         let leak = now.saturating_sub(self.at).max(0) as u128 * u128::from(self.rate.max(rate));
         Self {
@@ -145,7 +147,7 @@ impl Meter {
         self.bucket(rule, scope, now).bytes()
     }
 
-    /// Takes an event of an applied write, which was proposed at `at`.
+    /// Records an event of an applied write. `at` is the time at which the write was proposed.
     ///
     /// Returns the rule that has refused the write, or a report-only rule that would have refused it.
     pub fn applied(&mut self, event: Event, at: i64) -> Option<Refusal> {
@@ -162,7 +164,7 @@ impl Meter {
         }
     }
 
-    /// The rule that refuses a write with these events now.
+    /// Checks the predicted `events` of a write, and returns the first refusal, if any.
     pub fn refusal(&mut self, events: Vec<Event>, now: i64) -> Option<Refusal> {
         let (rule, excess) = events.into_iter().find_map(|event| self.refusal_of(event, now))?;
         self.expect_refusals(&rule, now);
