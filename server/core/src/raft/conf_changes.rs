@@ -124,7 +124,7 @@ impl Node {
         self.members.proposed = None;
     }
 
-    /// Applies to raft a change that the replicated state has applied.
+    /// Updates raft's configuration after the replicated state has applied a change.
     ///
     /// # Panics
     ///

@@ -25,14 +25,13 @@ use raft::ProgressState;
 use raft::eraftpb::{EntryType, Message, MessageType};
 use std::collections::BTreeMap;
 
-/// A follower that becomes short still accepts growth of 1/n of its usable bytes, for entries that were already in
-/// flight.
+/// A follower that becomes short may still spend 1/n of its usable bytes on entries that were already in flight.
 const GRACE_FRACTION: u64 = 16;
 
 /// Election timeouts between two attempts of a short leader to hand over.
 const HAND_OVER_ELECTION_TIMEOUTS: u64 = 3;
 
-/// Election timeouts for which a short follower must have stood still before it is offered a snapshot.
+/// Election timeouts for which a short follower must have made no progress before it is offered a snapshot.
 const STALLED_ELECTION_TIMEOUTS: u64 = 3;
 
 /// Election timeouts between two snapshot offers to the same short follower.
@@ -44,7 +43,7 @@ const UNLIMITED: u64 = 0;
 /// The `reject_hint` of a short follower, and of a leader whose quorum is short.
 const SHORT: u64 = 1;
 
-/// Any other `reject_hint` of a follower is this plus the bytes of growth that fit.
+/// All other followers send `GROWTH_BASE + room.growth` as their `reject_hint`.
 const GROWTH_BASE: u64 = 2;
 
 /// What this member knows about the room of all members.
@@ -53,7 +52,7 @@ pub(super) struct Rooms {
     own: Room,
     /// Bytes of growth that this member still takes from its leader although it is short.
     grace_bytes: u64,
-    /// Since when this short follower has been declining entries that the leader cannot commit without it.
+    /// When this short follower began to block commits, by declining entries although the quorum needs it.
     needed_since: Option<MonoMillis>,
     /// The leader's term, if its last heartbeat said that it refuses growth.
     refusing_term: Option<Term>,
@@ -158,8 +157,8 @@ impl Node {
         }
     }
 
-    /// Whether this follower has room for the entries of an `append`. A short follower deducts their size from its
-    /// room.
+    /// Whether this follower has room for the entries of an `append`. If a short follower accepts them, this also
+    /// deducts their size from its room.
     pub(super) fn has_room_for(&mut self, append: &Message) -> bool {
         // raft stores nothing of an append that begins below the commit index. It only tells the leader where to go on,
         // which is how the leader learns that this member has installed a snapshot.
@@ -173,9 +172,9 @@ impl Node {
             return true;
         }
 
-        let is_awaited = self.has_leader_waited(append);
+        let is_blocking_commits = self.is_blocking_commits(append);
         let rooms = &mut self.rooms;
-        let may_use_reserves = rooms.grace_bytes > 0 || is_awaited;
+        let may_use_reserves = rooms.grace_bytes > 0 || is_blocking_commits;
         let disk_bytes = growth * DISK_COPIES;
         if !may_use_reserves || disk_bytes > rooms.own.usable {
             return false;
@@ -189,7 +188,7 @@ impl Node {
     /// Whether the leader has committed nothing beyond this follower's log for an election timeout.
     ///
     /// The quorum then needs this follower, and the deletes that would free space come after the entries of `append`.
-    fn has_leader_waited(&mut self, append: &Message) -> bool {
+    fn is_blocking_commits(&mut self, append: &Message) -> bool {
         if append.commit > self.raw.raft.raft_log.last_index() {
             self.rooms.needed_since = None;
             return false;
@@ -235,7 +234,8 @@ impl Node {
         let Some(leading) = &mut self.rooms.leading else { return };
         let Some(progress) = raft.prs().get(response.from) else { return };
 
-        // The report may not account for the uncommitted entries yet, so count its room from before them.
+        // The report may not account for the uncommitted entries yet, so add the reported room only to the committed
+        // bytes.
         let committed_bytes = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
         let limit = match response.reject_hint {
             UNLIMITED => Some(u64::MAX),
@@ -272,7 +272,7 @@ impl Node {
         self.judge_quorum();
     }
 
-    /// Notes the end of an offer of a snapshot to `member`.
+    /// Notes that `member` has taken or declined the snapshot that it was offered.
     pub(super) fn offer_ended(&mut self, member: MemberId, is_taken: bool) {
         let Some(leading) = &mut self.rooms.leading else { return };
         let Some(follower) = leading.followers.get_mut(&member) else { return };
@@ -343,7 +343,8 @@ impl Node {
         }
     }
 
-    /// A short leader refuses the growth of all members, so it hands over if a quorum of the others has room.
+    /// Transfers leadership if this leader is short and a quorum of the others has room, since a short leader blocks
+    /// growth for the whole cluster.
     fn hand_over_for_room(&mut self) {
         let Some(leading) = self.leading() else { return };
         if !self.rooms.own.is_short || self.now < leading.next_hand_over {
@@ -370,7 +371,7 @@ impl Node {
         self.transfer(roomiest);
     }
 
-    /// Offers a new snapshot to each follower that stands still for lack of room, if the snapshot fits its disk.
+    /// Offers a new snapshot to each follower that is stalled for lack of room, if the snapshot fits its disk.
     fn rescue_followers(&mut self) {
         let now = self.now;
         let election_ms = self.config.election_timeout_ms();

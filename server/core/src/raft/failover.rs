@@ -1,8 +1,8 @@
 //! Lets the voters campaign one at a time when the leader's connections break, long before the election timeout.
 //!
 //! If all voters campaigned at once, each would vote for itself and none would win. So a hash of term and member gives
-//! each remaining voter a *rank*, and the voter waits for its rank multiplied by [`FAILOVER_RANK_MS`]. If there is a
-//! leader by then, it stays a follower. A round without a winner is followed by a new round with new ranks. A member
+//! each remaining voter a *rank*, and the voters campaign in order of rank, [`FAILOVER_RANK_MS`] apart. A voter skips
+//! its turn if there is a leader by then. A round without a winner is followed by a new round with new ranks. A member
 //! that avoids leadership lets the others have two rounds before each of its turns.
 
 use crate::checksum::digest::mix;

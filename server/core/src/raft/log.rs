@@ -113,7 +113,8 @@ impl Log {
         }
     }
 
-    /// Drops the oldest entries until the log has at most `bytes_max` bytes, but none after `last_droppable`.
+    /// Drops the oldest entries until the log has at most `bytes_max` bytes. Entries after `last_droppable` always
+    /// stay.
     pub(super) fn shrink(&mut self, last_droppable: Index, bytes_max: usize) {
         while self.bytes > bytes_max && self.first() <= last_droppable {
             let Some(dropped) = self.entries.pop_front() else { break };

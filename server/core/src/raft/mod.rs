@@ -108,7 +108,7 @@ impl Node {
     /// # Errors
     ///
     /// [`Fatal::Bug`] if raft refuses the settings, or if log, hard state and applied index contradict each other.
-    /// Recovery rules the latter out.
+    /// Recovery rules out such a contradiction.
     pub(crate) fn new(config: ReplicaConfig, tail: LogTail, applied: Index) -> Result<Self, Fatal> {
         let hard_state = check_tail(&tail, applied)?;
         let conf_state = convert::raft_conf_state(&config.conf);

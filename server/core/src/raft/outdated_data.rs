@@ -76,9 +76,9 @@ impl Node {
             return false;
         }
 
-        // Compare all committed entries that the append mentions, including the entry that precedes its own. The last
-        // committed entry alone could match by chance, because members with old data can elect a leader for a term that
-        // was used before.
+        // Compare all committed entries that the append mentions, including the one just before its first entry. The
+        // last committed entry alone could match by chance, because members with old data can elect a leader for a term
+        // that was used before.
         let preceding = (message.index, message.log_term);
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
         std::iter::once(preceding)

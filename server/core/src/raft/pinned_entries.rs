@@ -1,4 +1,4 @@
-//! Decides which applied entries stay in memory, and when to request a snapshot for a member that lags beyond them.
+//! Decides which applied entries stay in memory, and when to request a snapshot for a member that needs older entries.
 //!
 //! raft reads entries only from memory, so a follower whose next entry has been dropped needs a snapshot. Writes
 //! continue while that snapshot is sent. If the entries after it left memory meanwhile, the follower would need another

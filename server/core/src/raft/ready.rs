@@ -4,9 +4,9 @@
 //! Writes are asynchronous, so several can be *open*, that is, not yet durable.
 //!
 //! A ready's messages are sent only once its own write, if any, and all earlier writes are durable. This is needed
-//! because raft-rs may put an append into a ready whose term is not saved yet, and a member that forgets that term in a
-//! crash can win it twice. Once the current term and vote are durable, two exceptions keep the network busy during an
-//! fsync:
+//! because raft-rs may put an append into a ready whose term is not saved yet, and a member that forgets the term in a
+//! crash could be elected for it a second time. Once the current term and vote are durable, two exceptions keep the
+//! network busy during an fsync:
 //!
 //! - A leader's messages leave at once. This is safe because raft-rs 0.7 reports an entry as committed only once it is
 //!   durable on this member.

@@ -1,9 +1,9 @@
 //! Transfers leadership to a faster member if the leader's disk is slow or hangs.
 //!
-//! The leader times one entry at a time, in a *probe*. It compares how long its own write of the entry takes with how
-//! long a quorum of the other members takes to acknowledge the entry. It hands over after several slow writes in a row,
-//! or when one write hangs for an election timeout. If all disks are slow, or every quorum needs this member, no other
-//! leader would be faster, so this member remains the leader.
+//! The leader measures one entry at a time; such a measurement is a *probe*. It compares how long its own write of the
+//! entry takes with how long a quorum of the other members takes to acknowledge the entry. It hands over after several
+//! slow writes in a row, or when one write hangs for an election timeout. If all disks are slow, or every quorum needs
+//! this member, no other leader would be faster, so this member remains the leader.
 
 use super::Node;
 use crate::effect::Effect;
@@ -52,7 +52,7 @@ impl Probe {
 }
 
 impl Node {
-    /// Begins or updates the probe, and hands over if its write hangs. Each settle calls this.
+    /// Begins or updates the probe, and hands over if its write hangs. Called on every settle.
     pub(super) fn probe_disk(&mut self) {
         if !self.takes_proposals() {
             self.slow_disk = SlowDisk::default();
@@ -77,7 +77,7 @@ impl Node {
         }
     }
 
-    /// Returns the result of the other members, if a quorum of them has the entry of `probe` by now.
+    /// Returns how long the other members took, if a quorum of them has the entry of `probe` by now.
     fn time_other_members(&self, probe: Probe) -> Option<QuorumTiming> {
         let is_other_with_entry = |member: MemberId| {
             let progress = self.raw.raft.prs().get(member.0);

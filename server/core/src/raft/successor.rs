@@ -33,7 +33,7 @@ pub(super) struct Successors {
     committed_at_tick: Index,
     /// The commit index one tick before that. A voter that has this entry has caught up.
     caught_up_index: Index,
-    /// The handovers that this member has begun since it was elected, because it avoids leadership.
+    /// If this member avoids leadership, how often it has tried to hand over since it was elected.
     attempts: u32,
     /// The first tick at which this member may begin another handover.
     next_attempt_tick: u64,
@@ -112,7 +112,7 @@ impl Node {
         }
     }
 
-    /// Follows the commit index, and lets a leader that avoids leadership hand over.
+    /// Records the commit index. If this member leads although it avoids leadership, also tries to hand over.
     pub(super) fn tick_successors(&mut self) {
         let successors = &mut self.successors;
         successors.caught_up_index = successors.committed_at_tick;
