@@ -30,7 +30,7 @@ use crate::wal::{self, Recovered, Wal, WalOptions};
 pub struct Base<D: Disk> {
     /// The newest snapshot without damage.
     pub snapshot: Option<Manifest>,
-    /// An error for each damaged file of a snapshot.
+    /// An error for each damaged snapshot file.
     pub damaged: Vec<Fatal>,
     /// The open WAL. The boot number of this start is durable in it.
     pub wal: Wal<D>,

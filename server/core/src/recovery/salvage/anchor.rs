@@ -25,7 +25,7 @@ struct Match {
     index: Index,
 }
 
-/// Finds the anchor for `records`, which ascend and were written by entries with an index above `after`.
+/// Finds the anchor. `records` must be sorted, and must come from entries with an index above `after`.
 pub(super) fn find(
     records: &[Revision],
     copies: &Copies,
@@ -48,8 +48,8 @@ pub(super) fn find(
         Ok(())
     })?;
 
-    // If no intact entry matches the newest record, assume that the first run of lost entries after the last match
-    // wrote it.
+    // If no intact entry matches the newest record, a lost entry must have written it. Assume that this entry was in
+    // the first gap after the last match.
     let is_newest_matched = newest_puts.first().is_some_and(|head| head.summary.revision == newest_match.revision);
     match log.lost_after(newest_match.index).first() {
         Some(lost) if !is_newest_matched => Ok(*lost.end()),

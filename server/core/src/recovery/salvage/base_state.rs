@@ -2,8 +2,8 @@
 //!
 //! The member's files also contain records that had been compacted by the time of the base, so not every known record
 //! belongs to it. But the base states how many records each of its frames or chunks contained, which gives one [`Slot`]
-//! for each record. An intact frame or chunk tells the revisions of its slots. The slots of a damaged one are filled
-//! with the known records whose revisions lie between its intact neighbours.
+//! for each record. An intact frame or chunk tells the revisions of its slots. For a damaged frame or chunk, we take
+//! the revision range between its intact neighbours, and fill its slots with the known records in that range.
 //!
 //! The result is a guess, which [`whole::check`] verifies against the base's checksums.
 
@@ -38,7 +38,7 @@ pub(super) enum Files {
 
 /// The records of a base, as far as they are known.
 ///
-/// Invariant: without `doubts`, the `revisions` are proven to be exactly those that the base retains.
+/// Invariant: if `doubts` is empty, the `revisions` are proven to be exactly those that the base retains.
 #[derive(Default)]
 pub(super) struct Selection {
     /// Ascending. The key and checksum (the *head*) of each of these records is known, but its value may be lost.
@@ -171,7 +171,7 @@ impl Guess {
 /// A key index that was built from a selection of records.
 pub(super) struct Indexed {
     pub(super) restored: Restored,
-    /// The records that the state's compaction has not removed.
+    /// The records that are not compacted.
     pub(super) retained: Vec<Revision>,
 }
 

@@ -141,7 +141,7 @@ impl Draft {
         has_all_values
     }
 
-    /// Compacts the state at its own revision, so that it needs only the `live` records.
+    /// Compacts the state up to its newest revision, so that it needs only the `live` records.
     fn drop_history(&mut self, live: &[&Head], copies: &Copies) -> Result<Indexed, Fatal> {
         self.meta.compact_revision = self.meta.revision;
         self.losses.push(Loss::History(self.meta.revision));

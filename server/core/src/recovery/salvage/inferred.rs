@@ -2,7 +2,8 @@
 //!
 //! A logged request does not say whether it succeeded, or which revision it got. But a successful write takes exactly
 //! one revision. So we look up the two requests that wrote the records just before and after a gap. If the number of
-//! writes between them equals the number of missing revisions, all of these writes succeeded, in that order.
+//! writes between these two requests equals the number of missing revisions, all of these writes succeeded, in that
+//! order.
 //!
 //! No checksum confirms an inferred record. The caller must report it as unconfirmed, unless the tally of a checkpoint
 //! or manifest proves it right.
@@ -35,7 +36,7 @@ pub(super) fn fill(
         return Ok(Vec::new());
     }
     let mut writes = read_writes(log, meta.applied_index)?;
-    drop_futile_deletes(&mut writes, copies);
+    drop_noop_deletes(&mut writes, copies);
     let history = History::new(&writes, meta.revision);
 
     // The writes are matched from the gap's end, since the WAL may begin within the gap.
@@ -110,7 +111,7 @@ impl Write {
     }
 }
 
-/// Each of these returns `None` if the changes depend on the state.
+/// Each of these constructors returns `None` if the changes depend on the state.
 impl Change {
     fn of_put(request: pb::PutRequest) -> Option<Self> {
         if request.ignore_value || request.ignore_lease {
@@ -181,7 +182,7 @@ fn read_writes(log: &Log<'_, impl Disk>, last: Index) -> Result<Vec<Write>, Fata
 }
 
 /// Drops the deletes of keys that appear in no known put or record. Deleting a missing key takes no revision.
-fn drop_futile_deletes(writes: &mut Vec<Write>, copies: &Copies) {
+fn drop_noop_deletes(writes: &mut Vec<Write>, copies: &Copies) {
     let mut written_keys: BTreeSet<Vec<u8>> = copies.heads().map(|head| head.record.key().to_vec()).collect();
     for change in writes.iter().flat_map(|write| &write.changes) {
         if change.put.is_some() {
@@ -199,20 +200,20 @@ fn drop_futile_deletes(writes: &mut Vec<Write>, copies: &Copies) {
 struct History<'a> {
     writes: &'a [Write],
     /// The indexes into `writes`, grouped by the first key that each write changes.
-    places_by_key: BTreeMap<&'a [u8], Vec<usize>>,
+    positions_by_key: BTreeMap<&'a [u8], Vec<usize>>,
     /// The state's revision.
     last_revision: i64,
 }
 
 impl<'a> History<'a> {
     fn new(writes: &'a [Write], last_revision: i64) -> Self {
-        let mut places_by_key = BTreeMap::<&[u8], Vec<usize>>::new();
-        for (place, write) in writes.iter().enumerate() {
+        let mut positions_by_key = BTreeMap::<&[u8], Vec<usize>>::new();
+        for (position, write) in writes.iter().enumerate() {
             if let Some(change) = write.changes.first() {
-                places_by_key.entry(&change.key[..]).or_default().push(place);
+                positions_by_key.entry(&change.key[..]).or_default().push(position);
             }
         }
-        Self { writes, places_by_key, last_revision }
+        Self { writes, positions_by_key, last_revision }
     }
 
     /// The writes that produced the revisions in `gap`, if they can be identified with certainty. If the WAL begins
@@ -230,8 +231,8 @@ impl<'a> History<'a> {
         let start = end.saturating_sub(gap.clone().count());
         let matched = &writes[start..end];
 
-        // If no write has failed, the count ends right after the write that precedes the gap. If the WAL does not reach
-        // back that far, we cannot check this, so accept only unconditional puts.
+        // If all matched writes succeeded, `writes[start - 1]` must have produced the revision just before the gap. If
+        // the WAL does not reach back that far, we cannot check this, so accept only unconditional puts.
         let have_all_succeeded = if start > 0 {
             writes[start - 1].produces(first_record_of(gap.start() - 1)?)
         } else {
@@ -243,8 +244,9 @@ impl<'a> History<'a> {
 
     /// The index of the write that produced the record with this `head`, if exactly one write matches.
     fn find_unique_write(&self, head: &Head) -> Option<usize> {
-        let places = self.places_by_key.get(head.record.key())?;
-        let matches: Vec<usize> = places.iter().copied().filter(|place| self.writes[*place].produces(head)).collect();
+        let positions = self.positions_by_key.get(head.record.key())?;
+        let matches: Vec<usize> =
+            positions.iter().copied().filter(|position| self.writes[*position].produces(head)).collect();
         match matches[..] {
             [only] => Some(only),
             _ => None,
@@ -259,7 +261,7 @@ struct Lifetime {
     version: i64,
 }
 
-/// Makes the records of `writes`, which are given by their main revisions.
+/// Builds the records that the `writes` have produced. The map is keyed by main revision.
 fn make_records(writes: &BTreeMap<i64, &Write>, copies: &Copies) -> Vec<Entry> {
     let mut known_heads = copies.heads().peekable();
     let mut lifetimes = BTreeMap::<&[u8], Lifetime>::new();

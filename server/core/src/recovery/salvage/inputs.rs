@@ -26,7 +26,8 @@ pub struct Damaged<'a, D> {
     pub wal: &'a str,
     /// The snapshots' folder on that disk.
     pub snapshots: &'a str,
-    /// Whether the WAL's file `vouched` is known to have existed durably. Early versions of Mechi did not write it.
+    /// Whether the WAL's folder must contain the file `vouched`, because that file was once made durable. Early
+    /// versions of Mechi did not write it.
     pub has_had_vouched: bool,
     /// The member's id; 0 if that is not known.
     pub member_id: u64,

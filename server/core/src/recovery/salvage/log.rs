@@ -207,7 +207,7 @@ impl<'a, D: Disk> Log<'a, D> {
 struct Tail {
     /// The end of the last batch with an intact header.
     end: Option<Position>,
-    /// Whether the last intact record is that of a clean stop.
+    /// Whether the last intact record marks a clean stop.
     is_clean: bool,
     /// The unreadable sectors of each segment.
     unreadable: BTreeMap<u64, Holes>,

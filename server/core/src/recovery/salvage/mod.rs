@@ -1,8 +1,8 @@
 //! Recovers a stopped member's state when neither its database nor its snapshots and WAL suffice alone.
 //!
-//! A record may be stored three times: in the database, in a chunk of a snapshot, and as a request in the WAL. Damage
-//! rarely hits all of them. The database also stores each record's key and checksum, its *head*, separately. So a copy
-//! can be verified wherever it is found, even in a damaged file.
+//! A record may be stored in three places: in the database, in a chunk of a snapshot, and as a request in the WAL.
+//! Damage rarely hits all of them. The database also stores each record's key and checksum, its *head*, separately. So
+//! a copy can be verified wherever it is found, even in a damaged file.
 //!
 //! A salvage starts from a *base*: a checkpoint or a manifest that is intact, though the files that it lists may not
 //! be. It looks for a copy of each record of the base, and writes these as a new snapshot. The tally that was recorded
@@ -72,7 +72,7 @@ struct Findings<'a, D> {
     log: Log<'a, D>,
 }
 
-/// A WAL that continues some state, and has passed all checks of the [`Evidence`] that need no replay.
+/// A WAL that continues from a given state without a gap, and has passed [`Evidence::check_wal`].
 struct Continuation {
     wal: Recovered,
     /// The newest revision in the member's other files. The state or a replay of the WAL must reach it.
@@ -112,7 +112,8 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         Ok(None)
     }
 
-    /// Writes a snapshot that the WAL continues without a gap, if the copies suffice for one. Nothing is lost then.
+    /// Tries to recover without any loss, by writing a snapshot from which the WAL continues without a gap. Returns
+    /// `None` if the intact copies do not suffice for that.
     ///
     /// # Errors
     ///
@@ -143,8 +144,8 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         }
     }
 
-    /// Clears the scratch store, and loads a snapshot that this salvage has `written` into it. Without a snapshot, the
-    /// result is the empty state.
+    /// Replaces the content of the scratch store with `written`, a snapshot that this salvage has made. Without a
+    /// snapshot, the result is the empty state.
     ///
     /// # Errors
     ///
@@ -224,8 +225,8 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         self.findings.as_mut().expect("the files are searched first")
     }
 
-    /// Applies the committed entries after a `written` snapshot, up to the first lost entry. The result becomes a
-    /// further base, and its records become further copies. Returns whether there was any entry to apply.
+    /// Applies the committed entries after a `written` snapshot, up to the first lost entry. The resulting state is
+    /// added to the bases, and its records to the known copies. Returns whether there was any entry to apply.
     fn replay_to_first_loss(&mut self, written: Option<&Manifest>) -> Result<bool, Fatal> {
         let Scratch { disk, dir, store, resident_bytes } = self.scratch;
         let after = written.map_or(0, Manifest::index);
@@ -261,7 +262,7 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         last_intact.min(log.commit.max(last_applied))
     }
 
-    /// Writes a snapshot of `meta` and the records at `revisions`, which ascend and all have a value.
+    /// Writes a snapshot of `meta` and the records at `revisions`. These must be sorted, and each must have a value.
     fn write_snapshot(&self, meta: StateMeta, author: u64, revisions: &[Revision]) -> Result<Manifest, Fatal> {
         debug_assert!(revisions.is_sorted(), "a snapshot has its records in revision order");
         let mut reader = self.findings().copies.reader();

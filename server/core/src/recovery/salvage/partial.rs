@@ -48,7 +48,7 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
     ///
     /// Any error of the scratch disk or the scratch store.
     pub fn partial(&mut self, takes_uncommitted: bool) -> Result<Partial, Fatal> {
-        // Gather as many records as possible, also by means that a complete salvage does not trust.
+        // Gather as many records as possible. Unlike `complete`, this also accepts records that no checksum confirms.
         self.search_files();
         let mut losses = self.correct_wal();
         let unconfirmed = self.correct_chunks();
@@ -174,7 +174,7 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
 }
 
 impl Partial {
-    /// Lists the entries after the applied one and up to `last` as lost. Returns whether there are any.
+    /// Records all unapplied entries up to `last` as lost. Returns whether there are any.
     fn note_lost_entries(&mut self, last: Index) -> bool {
         let first = self.state.applied_index + 1;
         if first > last {

@@ -2,8 +2,8 @@
 //!
 //! A WAL that was rolled back, or that comes from another cluster, is intact by all of its own checksums. Only the
 //! files that were made from its entries show the difference: checkpoints, manifests, chunks, and the records that were
-//! flushed after the last checkpoint. A start deletes or replaces these files, so it reads all of them first. An export
-//! does the same.
+//! flushed after the last checkpoint. A starting member may delete or replace these files, so it checks them all first.
+//! An export runs the same checks.
 //!
 //! Two clusters that were started with the same flags have the same id. So clusters are told apart by their *founding*,
 //! a number that is computed from one of the cluster's first entries; see [`State::founding_of`].
@@ -333,8 +333,9 @@ fn newest_revision_in(database: &impl Remains, id: u64, reading: Reading) -> Res
     Ok(newest.revision)
 }
 
-/// Checks the result of a raw search, which may have mistaken a part of a value for a frame. Returns the newest
-/// revision according to the engine's blocks if they contain that frame, and the unchecked revision otherwise.
+/// Checks the result of a raw search, which may have mistaken a part of a value for a frame. If the engine's blocks
+/// contain the supposed frame, returns the newest revision in those blocks. Otherwise returns the search's result
+/// unchanged.
 fn confirmed_revision(database: &impl Remains, id: u64, newest: &Newest) -> i64 {
     if newest.frame.is_empty() {
         return newest.revision;
