@@ -1,9 +1,9 @@
 //! Makes a snapshot from records in revision order, chunk by chunk.
 //!
 //! Writing all data for each snapshot would take long, and most of it has not changed. Records never change; a range of
-//! revisions only loses records to compaction. So if the records in the range of a chunk of the previous snapshot still
-//! have that chunk's tally, the new snapshot *shares* the old chunk. To make the ranges comparable, the builder ends
-//! its own chunks where old chunks begin.
+//! revisions only loses records to compaction. So an *old* chunk, one from the previous snapshot, is up to date if its
+//! revision range still has the same tally. The new snapshot then *shares* that chunk instead of writing it again. To
+//! make the ranges comparable, the builder ends its own chunks where old chunks begin.
 //!
 //! The WAL is trimmed as soon as the manifest exists. Hence these invariants:
 //!
@@ -67,13 +67,13 @@ pub struct Builder<D> {
 }
 
 impl<D: Disk> Builder<D> {
-    /// Starts a snapshot of a checkpoint, for [`Builder::step`]. No merge may go on until it is finished.
+    /// Starts a snapshot of a checkpoint, for [`Builder::step`]. No merge may run until the snapshot is finished.
     pub fn of_checkpoint(disk: D, dir: &str, author: u64, checkpoint: Checkpoint, previous: Option<&Manifest>) -> Self {
         let Checkpoint { meta, tally, generations, .. } = checkpoint;
         Self { wanted_tally: Some(tally), generations, ..Self::new(disk, dir, author, meta, previous) }
     }
 
-    /// Starts a snapshot of the records that [`Builder::add`] gets.
+    /// Starts a snapshot whose records the caller passes to [`Builder::add`].
     ///
     /// `meta` is the replicated state other than keys and values. `previous` is a snapshot whose files are in `dir`.
     pub fn new(disk: D, dir: &str, author: u64, meta: StateMeta, previous: Option<&Manifest>) -> Self {

@@ -4,7 +4,7 @@
 //! a checkpoint of the database, while writes go on. Most old records do not change between two snapshots, so a
 //! snapshot shares those chunks with its predecessor. This file reads, checks and removes the snapshots in a folder.
 //!
-//! Invariant: a manifest exists only while all its chunks do. It is written after them, and removed before them.
+//! Invariant: a manifest exists only while all its chunks do. The manifest is written last, and removed first.
 
 pub mod chunk;
 pub mod manifest;
@@ -163,7 +163,8 @@ pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>
     newest_verified_above(disk, dir, 0)
 }
 
-/// Like [`newest_verified`], but checks only the file lengths of snapshots at or below `index`.
+/// Like [`newest_verified`], but reads the chunks only of snapshots above `index`. For older snapshots, it just checks
+/// the lengths of their files.
 pub(crate) fn newest_verified_above<D: Disk>(
     disk: &D,
     dir: &str,
