@@ -19,8 +19,8 @@ use crate::types::record::Record;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// When measuring how full a generation is, each block is charged at least `frame_bytes` divided by this number. Many
-/// small flushes write few bytes, but each of their blocks takes an entry in sled's page table.
+/// Even a tiny block counts as 1/n of `frame_bytes` towards filling its generation. Many small flushes write few bytes,
+/// but each of their blocks takes an entry in sled's page table.
 const BLOCK_FRACTION: u64 = 8;
 
 /// The open generation is sealed early for a merge only if its dead bytes exceed 1/n of `generation_bytes`.
@@ -162,7 +162,7 @@ impl Catalog {
         self.sizes.generation_bytes / DEAD_FRACTION
     }
 
-    /// Bytes of all blocks in the store, and of the copy that the current or the next merge adds.
+    /// The store's peak size in bytes: all its blocks, plus the copy that the current or next merge writes.
     pub fn disk_bytes_max(&self) -> u64 {
         let stored_bytes: u64 = self.generations().map(Generation::stored_bytes).sum();
         let live_bytes: u64 = self.generations().map(Generation::live_bytes).sum();
@@ -190,8 +190,8 @@ impl Catalog {
         })
     }
 
-    /// Reads the heads (records without their values) of the first live records at or above `from`, up to the end of
-    /// their frame. Returns an empty list if there is no such record.
+    /// Finds the first live record at or above `from`, and reads the heads (records without their values) of the live
+    /// records from there to the end of the frame. Returns an empty list if there is no such record.
     pub fn heads_from(&self, store: &impl Store, from: Revision) -> Result<Vec<Head>, Fatal> {
         let Some((generation, first)) = self.first_live_from(from) else { return Ok(Vec::new()) };
 

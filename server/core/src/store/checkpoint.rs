@@ -1,4 +1,5 @@
-//! A checkpoint: the state at one applied index, as a list of sealed generations and the rest of the state.
+//! A checkpoint describes the state at one applied index. It lists the sealed generations that hold the keys and
+//! values, and contains the rest of the state itself.
 //!
 //! A starting member trusts nothing else in the store. It removes all unlisted generations and replays the WAL from the
 //! checkpoint on. The database therefore recovers from a killed process and from a power cut in the same way.

@@ -18,7 +18,7 @@ use std::ops::Range;
 /// The approximate bytes that a record takes in addition to its wire form. This keeps tiny records from seeming free.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
-/// The numbers of the records in one frame, and of its blocks.
+/// One frame: which records it contains, and which blocks it occupies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) records: Range<u32>,
@@ -162,7 +162,7 @@ impl Generation {
         }
     }
 
-    /// The number of the record at `revision`.
+    /// The record number for `revision`, if this generation contains it.
     pub(super) fn find(&self, revision: Revision) -> Option<u32> {
         let number = self.count_below(revision);
         (number < self.records && self.revision(number) == revision).then_some(number)
@@ -201,8 +201,8 @@ impl Generation {
         live_count
     }
 
-    /// Reads the live records of a value frame whose numbers `is_wanted` accepts. If the frame is damaged, it reads
-    /// them from a snapshot instead.
+    /// Reads live records from a value frame. `is_wanted` selects them by their numbers. If the frame is damaged, it
+    /// reads them from a snapshot instead.
     ///
     /// # Errors
     ///
@@ -312,7 +312,7 @@ fn read_frame(store: &impl Store, kind: Kind, id: u64, blocks: Range<u32>) -> Re
     Ok(store.read(id, blocks)?.and_then(|bytes| frame::decode(kind, place, bytes)))
 }
 
-/// Decodes the records of a value frame that `is_wanted` accepts; `None` if the frame is malformed.
+/// Decodes a value frame, keeping the records that `is_wanted` accepts; `None` if the frame is malformed.
 fn decode_values(raw: &[u8], is_wanted: impl Fn(Revision) -> bool) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut at = 0;

@@ -50,8 +50,8 @@ impl Catalog {
         self.is_frugal
     }
 
-    /// Sets whether disk space is scarce. Generations with few dead records are then merged too, one at a time and the
-    /// smallest copy first: each merge frees the space for the next.
+    /// Sets whether disk space is scarce. Generations with few dead records are then merged too, one at a time. The
+    /// generation with the least live data goes first, so that each merge frees space for the next.
     pub fn set_frugal(&mut self, is_frugal: bool) {
         self.is_frugal = is_frugal;
     }
