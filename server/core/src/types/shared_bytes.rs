@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 /// The header before the bytes.
 #[repr(C)]
 struct Header {
-    /// The number of owners times [`OWNER`], plus the bit [`MARK`].
+    /// The lowest bit is the flag [`MARK`], and the higher bits count the owners.
     owners: AtomicU32,
     len: u32,
 }
