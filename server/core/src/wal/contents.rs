@@ -62,7 +62,7 @@ impl Contents {
 /// The content of a WAL that was opened.
 ///
 /// The entries of `unread` and `entries` are all durable. Together they run from `first_index` to `last_index` without
-/// a gap. The snapshot may already cover the first of them.
+/// a gap. The snapshot may already cover the oldest entries.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The first entries of a WAL that is longer than [`super::WalOptions::memory_bytes`]. Their data is on disk only.

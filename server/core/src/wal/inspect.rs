@@ -153,8 +153,8 @@ pub(crate) fn may_understate<D: Disk>(disk: &D, dir: &str) -> io::Result<bool> {
     vouched_file::may_understate(disk, dir)
 }
 
-/// Checks that a WAL which is known to have been used still shows signs of that use: either a position in the file
-/// `vouched`, or a segment that begins with an intact header.
+/// Checks that a previously used WAL has not been wiped. It must still have either a position in the file `vouched`, or
+/// a segment that begins with an intact header.
 ///
 /// Without this check, a WAL that was wiped together with its file `vouched` would pass for a new one.
 ///

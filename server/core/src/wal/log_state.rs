@@ -1,7 +1,7 @@
 //! What an open WAL remembers of the records that it has written.
 //!
 //! Each header names the log's last entry, and each new segment repeats the hard state and the snapshot. So the writer
-//! follows the records by the same rules as recovery does, but without keeping the entries.
+//! tracks the effect of each record by the same rules as recovery, but without keeping the entries.
 
 use super::record::Record;
 use crate::outcome::Fatal;
@@ -73,7 +73,7 @@ impl LogState {
     fn add_snapshot(&mut self, index: Index, term: Term) {
         self.snapshot = Some((index, term));
 
-        // A snapshot whose last entry the log lacks came from a leader, and replaces the log.
+        // If the log lacks the snapshot's last entry, the snapshot came from a leader, and replaces the log.
         let conflicts = self.terms.at(index).is_some_and(|logged_term| logged_term != term);
         if index > self.last_index() || conflicts {
             self.last = (index, term);

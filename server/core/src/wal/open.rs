@@ -1,8 +1,8 @@
 //! Opens the WAL, in two halves: [`Wal::find`] only reads, and [`Wal::open_found`] begins this process's segment.
 //!
-//! An open never appends to a segment of an earlier process. The tail of that segment may have been read from the page
-//! cache, and be gone after the next power cut. So the new segment begins with a durable copy of all entries that are
-//! not vouched for; see [`super::carry_over`].
+//! A process never appends to a segment of an earlier process. The tail of that segment may have been read from the
+//! page cache, and be gone after the next power cut. So the new segment begins with a durable copy of all entries that
+//! are not vouched for; see [`super::carry_over`].
 
 use super::carry_over::{CarryOver, FirstSegment};
 use super::contents::{Contents, Recovered};

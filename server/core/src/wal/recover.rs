@@ -44,16 +44,16 @@ pub(super) struct Log {
     pub(super) hard_state: HardState,
     /// The highest boot counter in any intact header.
     pub(super) boot: u64,
-    /// The applied index, if the last record is that of a clean stop.
+    /// The applied index, if the last record marks a clean stop.
     pub(super) clean: Option<Index>,
     pub(super) cut: Option<Cut>,
     /// Everything before this position is known to be durable.
     pub(super) vouched: Position,
     /// The running checksum of the batches up to `vouched`.
     pub(super) checksum_at_vouched: u32,
-    /// The newest segment that must not be replaced by copying its entries into a new segment, or 0. This applies if
-    /// the segment has damage that a snapshot covers, if its entries are not in memory, or if all its batches were cut.
-    /// It stays on disk, with all segments before it.
+    /// The newest segment that cannot be carried over into a new segment, or 0. It stays on disk, with all segments
+    /// before it. A segment cannot be carried over if it is damaged (even if a snapshot covers the damage), if its
+    /// entries are not in memory, or if all its batches were cut.
     pub(super) newest_uncopyable: u64,
     /// The segments that make up the WAL, ascending.
     pub(super) segments: Vec<Segment>,
@@ -407,7 +407,7 @@ impl Replay {
                 self.hard_state_seen = true;
             }
             Record::Snapshot { index, term } => {
-                // A snapshot whose last entry the log lacks came from a leader, and replaces the log.
+                // If the log lacks the snapshot's last entry, the snapshot came from a leader, and replaces the log.
                 if *index >= log.first_index() && log.term_at(*index) != Some(*term) {
                     log.entries.clear();
                 }
@@ -424,8 +424,8 @@ impl Replay {
         self.log.first_index() <= snapshot_index + 1
     }
 
-    /// Refuses damage, unless it has lost nothing: the snapshot must cover all entries that the damage may hide, and a
-    /// batch after the damage must contain the hard state.
+    /// Fails if there was damage, unless no data was lost: the snapshot must cover all entries that the damage may
+    /// hide, and a batch after the damage must contain the hard state.
     fn check_damage_is_covered(&mut self, snapshot: Option<(Index, Term)>) -> Result<(), Fatal> {
         let is_covered = snapshot.is_some() && self.has_no_gap_after(snapshot) && self.hard_state_seen;
         match self.damage.take() {
@@ -434,12 +434,12 @@ impl Replay {
         }
     }
 
-    /// Joins the log to the snapshot, and checks that it reaches its own commit index.
+    /// Joins the log to the snapshot, and checks that the log reaches the stored commit index.
     fn finish(mut self, snapshot: Option<(Index, Term)>) -> Result<Log, Fatal> {
         self.log.last_logged = self.log.last;
 
         if let Some((index, term)) = snapshot {
-            // A snapshot whose last entry the log lacks came from a leader, and replaces the log.
+            // If the log lacks the snapshot's last entry, the snapshot came from a leader, and replaces the log.
             let continues = self.log.first_index() == index + 1 || self.log.term_at(index) == Some(term);
             if !continues {
                 self.log.entries.clear();

@@ -8,7 +8,8 @@ use super::record::Record;
 use super::scanned::{Kept, Scanned};
 use crate::types::Index;
 
-/// Drops the entries of the oldest segments that the snapshot covers. About `bytes_max` of the covered entries stay.
+/// Frees the entries of the oldest segments, if the snapshot covers them. About `bytes_max` of the covered entries
+/// stay.
 pub(super) fn drop_covered(segments: &mut [Scanned], snapshot_index: Index, bytes_max: u64) {
     if snapshot_index == 0 {
         return;

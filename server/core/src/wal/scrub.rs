@@ -1,4 +1,4 @@
-//! Checks the files of an open WAL, and takes a damaged segment out of it.
+//! Checks the files of an open WAL, and retires damaged segments.
 //!
 //! A member needs to read its WAL only when it starts, and by then it has no state in memory from which to repair
 //! damage. So the keeper checks the segments while the member runs, with a [`SegmentCheck`] for each.
@@ -177,7 +177,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Keeps `entries`, which were just written, and forgets all entries that are committed by now.
+    /// Adds the newly written `entries` to `self.uncommitted`, and drops from it the entries that are now committed.
     pub(super) fn keep_uncommitted<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
         let kept = &mut self.uncommitted;
         for entry in entries {

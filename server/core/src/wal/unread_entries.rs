@@ -17,7 +17,8 @@ use std::collections::VecDeque;
 
 /// Drops the data of the entries in the oldest segments. About `memory_bytes` of newer entries stay.
 ///
-/// Segments that are not known to be durable as a whole keep their data, since opening the WAL copies them.
+/// A segment keeps its data unless all of it is known to be durable, since opening the WAL must copy the entries that
+/// may not be.
 pub(super) fn drop_old_data(segments: &mut [Scanned], memory_bytes: u64) {
     if memory_bytes == u64::MAX {
         return;

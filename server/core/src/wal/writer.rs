@@ -59,7 +59,8 @@ impl<D: Disk> Wal<D> {
         self.durable = self.end;
         self.durable_snapshot_index = self.log.snapshot_index();
 
-        // The next header will vouch for these batches too, but one lost page could destroy it together with them.
+        // The next header will vouch for these batches too, but one lost page could destroy both the header and the
+        // batches.
         self.write_vouched()
     }
 
@@ -82,7 +83,8 @@ impl<D: Disk> Wal<D> {
         self.vouch()
     }
 
-    /// Vouches for everything synced so far: in the file `vouched`, and with a mark unless a header has done so.
+    /// Vouches for everything synced so far. Updates the file `vouched`, and appends a mark unless a batch header
+    /// already vouches for the synced records.
     pub(super) fn vouch(&mut self) -> Result<(), Error> {
         self.write_vouched()?;
 
@@ -148,7 +150,8 @@ impl<D: Disk> Wal<D> {
         self.older.iter().take_while(move |segment| segment.last_index < bound)
     }
 
-    /// Records durably, as the last record, that the store is closed and synced with everything up to `applied`.
+    /// Writes and syncs the final record of a clean stop. It says that the store is closed, and durably contains all
+    /// entries up to `applied`.
     pub fn close_clean(&mut self, applied: Index) -> Result<(), Error> {
         self.append(&[Record::Clean { applied }])?;
         self.sync()?;
