@@ -22,7 +22,7 @@ struct Group {
     /// The revision at which the slice begins; `None` without watchers. No watcher's next revision is below it.
     from: Option<i64>,
     slots: Vec<Slot>,
-    /// The watchers that have come up for their turn, but whose next revision is compacted.
+    /// The watchers that must be canceled instead of served, because their next revision is compacted.
     compacted: Vec<Slot>,
 }
 
@@ -53,8 +53,8 @@ impl WatchHub {
             return Ok(());
         }
 
-        // Synced watchers also get the events that were compacted since they were applied. etcd sends those before it
-        // responds to the compaction.
+        // Synced watchers get an event even if a compaction has covered it in the meantime. etcd sends such events
+        // before it responds to the compaction.
         let query = SliceQuery {
             from: self.cursor + 1,
             through,
@@ -210,8 +210,8 @@ impl WatchHub {
     /// Requests the `missing` values, which the revisions after `slice_end` need. The watchers in `slots` that cannot
     /// proceed without them wait for the load.
     ///
-    /// Only one load for history runs at a time. If another one is running, these watchers wait for its end, and ask
-    /// again in their next turn.
+    /// Only one load for history runs at a time. If one is already running, these watchers wait until it completes, and
+    /// ask again in their next turn.
     fn await_values(&mut self, mut slots: Vec<Slot>, slice_end: i64, missing: MissingValues) {
         let blocked_revisions = slice_end + 1..=missing.through;
         slots.retain(|&slot| {

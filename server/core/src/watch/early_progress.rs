@@ -5,10 +5,10 @@
 //! and the read may wait that long. Two rules shorten the wait:
 //!
 //! - A linearizable read of a key *prompts* a notification to the watchers of the folder with that name.
-//! - With several endpoints, the read may go to another member than the watch. So a stream that requests notifications
-//!   in quick succession is *eager* for a while: its watchers are notified whenever the hub has dispatched new
-//!   revisions. A single request does not make a stream eager, since kube-apiserver delays only a request that closely
-//!   follows another one.
+//! - With several endpoints, the read and the watch may go to different members. So a stream that requests
+//!   notifications in quick succession is *eager* for a while: its watchers are notified whenever the hub has
+//!   dispatched new revisions. A single request does not make a stream eager, since kube-apiserver delays only a
+//!   request that closely follows another one.
 //!
 //! An early notification is sent only if its revision is higher than any that the watcher has seen. A notification that
 //! repeats the revision of an event is even harmful: clientv3 up to 3.5.7 resumes *at* the revision of a notification,
@@ -31,9 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The watchers and streams that may get a notification early.
 #[derive(Debug, Default)]
 pub(super) struct Prompts {
-    /// The watchers of folders, each under the key whose read prompts it.
+    /// The watchers of folders, by the key that prompts them: the folder's name without its trailing slash.
     folders: BTreeSet<(Bytes, Slot)>,
-    /// The watchers that reads have prompted, with the revisions that those reads returned.
+    /// The watchers that are due a notification because of a read, with the revisions that the reads returned.
     prompted: BTreeMap<Slot, ProgressRequests>,
 
     /// The eager streams, each with the time at which it stops being eager.
@@ -44,7 +44,7 @@ pub(super) struct Prompts {
     eager_due: MonoMillis,
 }
 
-/// The time for which a stream's last progress request has made it eager.
+/// The period during which a stream is eager. It begins with a progress request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EagerPeriod {
     begin: MonoMillis,
@@ -78,12 +78,13 @@ impl EagerPeriod {
     }
 }
 
-/// The key whose read prompts a watcher that begins at `key`; `None` unless `key` is a folder.
+/// Strips the trailing slash from a watched folder. A read of the resulting key prompts a progress notification to the
+/// folder's watchers. Returns `None` if `key` is not a folder.
 pub fn prompting_key(key: &[u8]) -> Option<&[u8]> {
     key.strip_suffix(b"/")
 }
 
-/// The key whose read prompts `watcher`, if any does.
+/// The [`prompting_key`] of `watcher`, if it watches a folder and wants progress notifications.
 fn prompting_key_of(watcher: &Watcher) -> Option<Bytes> {
     if !watcher.progress_notify {
         return None;

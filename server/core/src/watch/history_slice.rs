@@ -68,7 +68,7 @@ pub(super) struct Event {
 /// The state of one form of an event.
 #[derive(Debug, Default)]
 enum Form {
-    /// This form was not encoded, since no watcher whose stream had room needed it.
+    /// This form was not encoded, since the watchers either did not need it or had no room in their streams.
     #[default]
     Unneeded,
     /// This form was not encoded, since this event or an earlier one needs a value that is not in memory.
@@ -76,7 +76,7 @@ enum Form {
     Encoded(Bytes),
 }
 
-/// The values that the revisions after a slice need from the database.
+/// The values to load from the database before the next slice can be read.
 #[derive(Debug, Default)]
 pub(super) struct MissingValues {
     pub(super) revisions: Vec<Revision>,

@@ -48,7 +48,7 @@ pub struct Config {
 }
 
 impl Default for Config {
-    /// Takes etcd's defaults for fragments and progress notifications, and the other bounds from [`crate::limits`].
+    /// Uses etcd's defaults for fragments and progress notifications, and the other bounds from [`crate::limits`].
     fn default() -> Self {
         Self {
             fragment_bytes: REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES,
@@ -402,7 +402,7 @@ impl WatchHub {
         self.respond(stream_id, mvcc.revision(), response, out);
     }
 
-    /// Responds to a create request that has made no watcher.
+    /// Tells a client that its create request was refused.
     fn refuse(&mut self, stream_id: StreamId, cancel_reason: String, mvcc: &Mvcc, out: &mut Out) {
         let response = pb::WatchResponse {
             watch_id: NO_WATCH_ID,

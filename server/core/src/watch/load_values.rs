@@ -65,7 +65,7 @@ pub(super) struct Loads {
     /// The number of loads for history that have completed. A watcher that waits stores this number, so one increment
     /// wakes all such watchers.
     pub(super) round: u64,
-    /// Whether every lagging watcher whose stream has room waits for a load, so that catching up has no work.
+    /// Whether catching up is stalled: every lagging watcher is waiting, either for a load or for room in its stream.
     pub(super) is_history_stalled: bool,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A response that its client has not taken occupies memory in the server. The hub therefore counts the cost of each
 //! message as *outstanding*, until [`super::Input::Credit`] returns it. A stream whose outstanding bytes reach their
-//! bound is *blocked*: it gets no more events, and the server takes no more requests from it. It has room again only at
-//! half of the bound, so that its watchers catch up in large steps.
+//! bound is *blocked*: it gets no more events, and the server takes no more requests from it. It is unblocked only once
+//! its outstanding bytes have fallen to half of the bound, so that its watchers catch up in large steps.
 //!
 //! Many blocked streams would together still hold much memory. So the bound of each stream shrinks once the total is
 //! too large. Clients that do read then still make progress, with smaller responses.
@@ -44,13 +44,13 @@ pub(super) struct Stream {
     /// Its position in the hub's round-robin queue for catching up, if it has room and lagging watchers.
     pub(super) turn: Option<u64>,
 
-    /// The `Watcher::gate` of each watcher whose gate was above the hub's cursor when the watcher was created. A gate
-    /// is the lowest revision that may be reported to the watcher, so a progress notification for the whole stream must
-    /// wait until the cursor has reached all gates.
+    /// The watchers' gates that the hub's cursor may not have reached yet. A *gate* is the lowest revision that may be
+    /// reported to a watcher, so a progress notification for the whole stream must wait until the cursor has reached
+    /// all gates.
     pub(super) gates: BTreeSet<(i64, Slot)>,
     /// Its unanswered progress requests.
     pub(super) progress_requests: Option<ProgressRequests>,
-    /// The revision of its last notification for all watchers.
+    /// The revision of the last progress notification that applied to the whole stream.
     pub(super) notified_revision: i64,
     /// The latest period in which it gets early progress notifications; `None` before its first progress request.
     pub(super) eager_period: Option<EagerPeriod>,

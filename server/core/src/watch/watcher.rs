@@ -19,7 +19,7 @@ pub(super) const NO_WATCH_ID: i64 = -1;
 ///
 /// - It has been sent every matching event below `next_revision`.
 /// - If it is synced, it is in the hub's index, and has also been sent every matching event up to the hub's cursor.
-/// - If it lags, it is not in the index, but among its stream's `lagging`, under its `turn`.
+/// - If it lags, it is not in the index, but in its stream's `lagging` map, keyed by its `turn`.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub(super) stream_id: StreamId,
