@@ -82,11 +82,11 @@ pub enum Effect {
     },
     /// Leadership changed, as this member sees it.
     Role(Role),
-    /// This leader hands over, because its disk is slow or hangs.
+    /// This leader transfers leadership, because its disk is slow or hangs.
     SlowDisk {
         /// The next leader.
         to: MemberId,
-        /// How long its last write has taken, or has taken so far.
+        /// How long this leader's last write took, or has taken so far if it is unfinished.
         own_ms: u64,
         /// How long a quorum of the others took for the same entry.
         others_ms: u64,

@@ -52,7 +52,7 @@ impl Flush {
         self.revision
     }
 
-    /// Lets the flush end early, and without a checkpoint. It still takes the rest of a transaction that it has begun.
+    /// Lets the flush end early, and without a checkpoint. A transaction that is partly flushed is still completed.
     pub fn cut_short(&mut self) {
         let last_begun = if self.next.sub == 0 { self.next.main - 1 } else { self.next.main };
         self.revision = self.revision.min(last_begun);

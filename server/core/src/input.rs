@@ -17,11 +17,12 @@ pub struct Token(pub u64);
 /// How much a member may still write, as the [`crate::keeper`] of its files reports it. All numbers are bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// The limit for appends of any kind, by which they are throttled. It respects both the bound on the size of the
-    /// member's files and the free disk space. While `is_short`, it includes reserved space, so that deletes can pass.
+    /// How much may be appended in total. Appends are throttled as this shrinks. It respects both the bound on the size
+    /// of the member's files and the free disk space. While `is_short`, it includes reserved space, so that deletes can
+    /// pass.
     pub writable: u64,
-    /// The limit for appends that grow the data. It depends only on the free disk space outside the reserves, and is 0
-    /// while `is_short`.
+    /// How much may be appended by commands that add data. It depends only on the free disk space outside the reserves,
+    /// and is 0 while `is_short`.
     pub growth: u64,
     /// Whether disk space is so short that commands which need more of it are refused.
     pub is_short: bool,

@@ -85,9 +85,9 @@ pub const LINGER_MS: u64 = 2;
 /// With fewer concurrent commands than this, a leader delays an entry only until the previous entry is committed.
 pub const LINGER_COMMANDS_MIN: usize = 2;
 
-/// The range of numbers, from oldest to newest, of a member's batches whose outcome is still unknown. Beyond this,
-/// commands wait and form larger batches. It is well below `DEDUPE_WINDOW_MAX`, so that apply never gives up on a batch
-/// that may still arrive.
+/// How far a member's batch numbers may run ahead of its oldest batch with an unknown outcome. Beyond this, commands
+/// wait and form larger batches. It is well below `DEDUPE_WINDOW_MAX`, so that apply never gives up on a batch that may
+/// still arrive.
 pub const OPEN_BATCHES_MAX: usize = 512;
 
 /// Bytes of batches on their way to the leader. Beyond this, commands wait. One batch may always be sent.
@@ -184,7 +184,7 @@ pub const SLOW_WRITES_MAX: u32 = 3;
 pub const SLOW_WRITES_TOTAL_MS: u64 = 1_000;
 
 /// The assumed bound on how often a member starts per log entry. A repaired member has lost its boot counter, and
-/// resumes above this number times its snapshot's index.
+/// restarts it above `this * snapshot index`.
 pub const BOOTS_PER_ENTRY_MAX: u64 = 1 << 20;
 
 // Reads.
@@ -286,8 +286,8 @@ pub const WATCH_CHECKS_PER_SLICE_MAX: usize = 16_384;
 /// Requests handled between two slices; the others wait.
 pub const WATCH_REQUESTS_PER_SLICE_MAX: usize = 1_024;
 
-/// Watchers that get an unrequested progress notification, either because of one linearizable read or as part of one
-/// *eager* stream. A stream becomes eager for a while when its client repeatedly requests progress.
+/// Watchers that get an unrequested progress notification at once. The bound applies to each linearizable read, and to
+/// each *eager* stream. A stream becomes eager for a while when its client repeatedly requests progress.
 pub const WATCH_PROMPTED_WATCHERS_MAX: usize = 16;
 
 /// A stream becomes eager if a second progress request arrives within this many milliseconds. kube-apiserver repeats a
@@ -297,7 +297,7 @@ pub const WATCH_EAGER_REPEAT_MS: u64 = 250;
 /// Milliseconds for which a stream stays eager at first.
 pub const WATCH_EAGER_MS_MIN: u64 = 250;
 
-/// Milliseconds for which one progress request makes its stream eager at most.
+/// The most milliseconds for which a stream stays eager after one progress request.
 pub const WATCH_EAGER_MS_MAX: u64 = 10_000;
 
 /// The fewest milliseconds between two progress notifications of an eager stream. The gap grows with the number of
@@ -311,7 +311,7 @@ pub const WATCH_STREAM_REQUESTS_MAX: usize = 64;
 /// requests.
 pub const WATCH_MESSAGES_SPARE: usize = 4_096;
 
-/// Bytes of values that one load for lagging watchers asks for; the revision that crosses the bound is still loaded
+/// Bytes of values that are loaded at once for lagging watchers; the revision that crosses the bound is still loaded
 /// whole.
 pub const WATCH_LOAD_BYTES_MAX: usize = 1 << 20;
 
@@ -330,11 +330,11 @@ pub const QUOTA_DEPTH_MAX: u32 = 4;
 /// rewrites may exceed the limit by this many bytes times the number of keys under the limit.
 pub const QUOTA_REWRITE_BYTES_MAX: u64 = 1_024;
 
-/// Seconds of a write rate that can be used at once.
+/// The burst that a limit on the write rate allows: this many seconds' worth of writes.
 pub const QUOTA_BURST_SECONDS: u64 = 60;
 
-/// Puts in excess of a write rate that are allowed for each object that Kubernetes is deleting. They cover the put that
-/// marks the object for deletion, and updates that do not shrink it.
+/// Each object that Kubernetes is deleting may get this many puts even if the write rate is exceeded. They cover the
+/// put that marks the object for deletion, and updates that do not shrink it.
 pub const QUOTA_DELETION_PUTS_MAX: u64 = 4;
 
 /// Keys for which the use of a quota's reserve is tracked. At this bound, the counts of all keys are reset.
@@ -347,7 +347,7 @@ pub const QUOTA_BUCKETS_MAX: usize = 16_384;
 /// proposed.
 pub const QUOTA_PRECHECK_MS: i64 = 10_000;
 
-/// Seeks in the index for one list of quota rules; further folders are left out, and the list says so.
+/// Index seeks that one request to list the quota rules may make; further folders are left out, and the list says so.
 pub const QUOTA_SURVEY_SEEKS_MAX: usize = 100_000;
 
 // The WAL.
@@ -403,8 +403,8 @@ pub const GENERATION_BYTES_MAX: u64 = 256 << 20;
 /// Bytes of records in one slice of a flush, a merge or a snapshot; the rest waits for the next slice.
 pub const STORE_SLICE_BYTES: usize = 256 << 10;
 
-/// Owners of one record's bytes. Beyond this, the process panics, since an overflowing count would free the bytes too
-/// early.
+/// The reference count of one record's bytes. Beyond this, the process panics, since an overflowing count would free
+/// the bytes too early.
 pub const RECORD_OWNERS_MAX: u32 = u32::MAX / 4;
 
 /// Bytes of a large file that are read or hashed at once; then other threads may run.
@@ -427,8 +427,9 @@ pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;
 /// The older of the two snapshots is always kept while snapshots and log together take at most this many bytes.
 pub const SNAPSHOT_OLDER_BYTES: u64 = SNAPSHOT_LOG_BYTES_MIN * 5 / 2;
 
-/// The disk space that snapshots and log may take, as a fraction of the live bytes (3.5 times). Beyond this, the older
-/// snapshot is removed. The margin up to four times the live bytes is for the log that grows while a snapshot is built.
+/// The disk space that snapshots and log may take, relative to the live bytes (7/2, or 3.5 times). Beyond this, the
+/// older snapshot is removed. The goal is four times at most; the difference allows for the log's growth while a
+/// snapshot is built.
 pub const SNAPSHOT_DISK_LIVE_RATIO: (u64, u64) = (7, 2);
 
 // Flushes, sweeps and eviction.
@@ -513,7 +514,7 @@ pub const BALLAST_DISK_FRACTION: u64 = 16;
 /// How long writes wait for the keeper to free disk space; then growth is refused, so that other entries can pass.
 pub const DISK_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A member appends at most at the rate that would use up its writable bytes in this many milliseconds.
+/// Appends are throttled so that the member's remaining room would last at least this many milliseconds.
 pub const THROTTLE_HORIZON_MS: u64 = 500;
 
 /// Milliseconds by which appends may run ahead of the rate that [`THROTTLE_HORIZON_MS`] sets.
@@ -542,7 +543,7 @@ pub const SALVAGE_ANCHORS_MAX: usize = 4_096;
 /// damage is mistaken for a flipped bit in one of 500 cases.
 pub const SALVAGE_CORRECTED_BYTES_MAX: usize = 1 << 20;
 
-/// The time to live, in seconds, of a lease whose grant is lost while its keys are saved.
+/// The time to live, in seconds, that a salvage gives to a lease if it recovers the lease's keys but not its grant.
 pub const SALVAGED_LEASE_TTL: i64 = 3_600;
 
 /// Entries that the replay at open applies between two checks of the memory that values take.

@@ -18,7 +18,7 @@ use mechi_proto::mechi::v1::{Space, SpaceRequest, SpaceResponse};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Measures the keys that a caller may read, as they were when the job began.
+/// Measures the keys that the requesting user may read, as they were when the job began.
 ///
 /// It works in slices, so that the caller holds the lock on the state only briefly.
 pub struct SpaceJob {
@@ -27,7 +27,7 @@ pub struct SpaceJob {
     rest: Option<KeyRange>,
     revision: i64,
     compact_revision: i64,
-    /// Whether the caller may read only a part of the requested keys.
+    /// Whether the user may read only a part of the requested keys.
     is_partial: bool,
     /// The most levels below the prefix that get rows.
     depth: usize,
@@ -85,7 +85,7 @@ impl SpaceJob {
         self.compact_revision
     }
 
-    /// Measures one slice, and returns whether there are more. Keys that the caller may not read are not even visited.
+    /// Measures one slice, and returns whether there are more. Keys that the user may not read are not even visited.
     ///
     /// # Errors
     ///
