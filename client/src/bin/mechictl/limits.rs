@@ -133,7 +133,7 @@ pub(crate) const UNDO_BACKUP_LAG_PAUSE: Duration = Duration::from_secs(5);
 /// How many times `undo` waits for lagging continuous backups before it gives up.
 pub(crate) const UNDO_BACKUP_LAG_PAUSES_MAX: u32 = 2;
 
-/// After this time, a call that still waits is diagnosed. It is above the default of `--command-timeout`.
+/// How long a call may wait before mechictl prints a diagnosis. This is above the default of `--command-timeout`.
 pub(crate) const SLOW_CALL_TIME: Duration = Duration::from_secs(6);
 
 /// The timeout of a trial login, which finds out which form of a typed password the server accepts. After a timeout,

@@ -129,8 +129,8 @@ impl Session {
         self.printer.print(reply)
     }
 
-    /// Returns the user's message for an error. This is etcdctl's message, except that mechictl adds details, such as
-    /// whether a write may have been applied.
+    /// Returns the error message to show to the user. This is etcdctl's message, except that mechictl adds details,
+    /// such as whether a write may have been applied.
     pub(crate) fn error_message(&self, error: &Error) -> String {
         let text = etcdctl_message(error);
         if self.program.imitates_etcdctl() {
@@ -152,7 +152,7 @@ fn bad_connection(error: &Error) -> Exit {
     Exit::new(BAD_CONNECTION, etcdctl_message(error))
 }
 
-/// Waits for a call, and has it diagnosed if it takes long.
+/// Waits for a call. If it takes long, wakes the task that prints a diagnosis.
 async fn noting_slowness<T>(call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Ok(response) = tokio::time::timeout(SLOW_CALL_TIME, &mut call).await {
@@ -331,7 +331,8 @@ fn readable(path: &[u8]) -> Result<&Path, Exit> {
     Err(bad_args(format!("open {}: {why}", path.display())))
 }
 
-/// The user of one side. The password comes from its own flag, or else from `--user`, or else from a prompt.
+/// Reads the credentials for the main cluster or for the destination. The password comes from its own flag, or else
+/// from `--user`, or else from a prompt.
 fn credentials(call: &Call, side: Side) -> Result<Option<Login>, Exit> {
     let user = call.flags.text(&side.flag("user"));
     let password = call.flags.text(&side.flag("password"));

@@ -72,7 +72,7 @@ pub(super) const fn number(name: &'static str, default: i64, help: &'static str)
     Flag::new(name, Kind::Number(default), help)
 }
 
-/// A second, for the default of a [`Kind::Duration`].
+/// One second in nanoseconds, for the default of a [`Kind::Duration`].
 pub(super) const SECOND: i64 = 1_000_000_000;
 
 /// The value of a flag.
@@ -262,12 +262,12 @@ impl Flags {
         self.setting(name).is_changed
     }
 
-    /// The value of a boolean.
+    /// The value of a boolean flag.
     pub(crate) fn on(&self, name: &str) -> bool {
         matches!(self.setting(name).value, Value::Bool(true))
     }
 
-    /// The value of a text.
+    /// The value of a text flag.
     pub(crate) fn text(&self, name: &str) -> &str {
         match &self.setting(name).value {
             Value::Text(text) => text,
@@ -275,7 +275,7 @@ impl Flags {
         }
     }
 
-    /// The value of a path or a key.
+    /// The value of a flag that holds raw bytes, such as a path or a key.
     pub(crate) fn bytes(&self, name: &str) -> &[u8] {
         match &self.setting(name).value {
             Value::Bytes(bytes) => bytes,
@@ -283,7 +283,7 @@ impl Flags {
         }
     }
 
-    /// The value of a number.
+    /// The value of a numeric flag.
     pub(crate) fn number(&self, name: &str) -> i64 {
         match self.setting(name).value {
             Value::Number(number) => number,
@@ -291,7 +291,7 @@ impl Flags {
         }
     }
 
-    /// The value of a duration; a negative one counts as 0.
+    /// The value of a duration flag. A negative duration counts as 0.
     pub(crate) fn duration(&self, name: &str) -> std::time::Duration {
         match self.setting(name).value {
             Value::Duration(nanos) => std::time::Duration::from_nanos(nanos.try_into().unwrap_or(0)),
@@ -299,7 +299,7 @@ impl Flags {
         }
     }
 
-    /// The value of a list.
+    /// The value of a list flag.
     pub(crate) fn list(&self, name: &str) -> &[String] {
         match &self.setting(name).value {
             Value::List(words) => words,

@@ -115,7 +115,7 @@ fn list_by_task(root: &Command, text: &mut String) {
     }
 }
 
-/// Lists the commands within a command by name, with subcommands instead of groups.
+/// Lists all subcommands recursively, sorted by name. A group gets no line of its own.
 fn list_by_name(command: &Command, prefix: &str, text: &mut String) {
     let mut children = command.children.to_vec();
     children.sort_by_key(|child| child.name);

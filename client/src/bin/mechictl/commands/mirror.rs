@@ -126,7 +126,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Refuses a first revision that would skip changes which are yet to come.
+    /// Refuses a `--rev` in the future, since the changes between now and that revision would never be copied.
     async fn refuse_future_revision(&self, first: i64) -> Result<(), Exit> {
         let response = self.source.client.get_with(Get::prefix(self.prefix.clone()).limit(1)).await;
         let response = response.map_err(|error| Exit::new(ERROR, self.source_error(&error)))?;

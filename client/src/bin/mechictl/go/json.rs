@@ -23,27 +23,27 @@ impl Object {
         self
     }
 
-    /// `omitempty` of a number.
+    /// Adds a number, unless it is zero.
     pub(crate) fn number<T: Display + Default + PartialEq>(self, name: &str, value: T) -> Self {
         if value == T::default() { self } else { self.raw(name, value) }
     }
 
-    /// `omitempty` of a boolean.
+    /// Adds a boolean, unless it is false.
     pub(crate) fn flag(self, name: &str, value: bool) -> Self {
         if value { self.raw(name, true) } else { self }
     }
 
-    /// `omitempty` of a string.
+    /// Adds a string, unless it is empty.
     pub(crate) fn text(self, name: &str, value: &str) -> Self {
         if value.is_empty() { self } else { self.raw(name, string(value)) }
     }
 
-    /// `omitempty` of a byte slice.
+    /// Adds bytes in base64, unless they are empty.
     pub(crate) fn bytes(self, name: &str, value: &[u8]) -> Self {
         if value.is_empty() { self } else { self.raw(name, base64(value)) }
     }
 
-    /// `omitempty` of a pointer.
+    /// Adds a value, unless it is `None`.
     pub(crate) fn some<T>(self, name: &str, value: Option<&T>, json: impl Fn(&T) -> String) -> Self {
         match value {
             Some(value) => self.raw(name, json(value)),
@@ -51,7 +51,7 @@ impl Object {
         }
     }
 
-    /// `omitempty` of a slice.
+    /// Adds an array, unless it is empty.
     pub(crate) fn list<T>(self, name: &str, values: &[T], json: impl Fn(&T) -> String) -> Self {
         if values.is_empty() { self } else { self.raw(name, list(values, json)) }
     }

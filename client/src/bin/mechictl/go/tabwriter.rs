@@ -1,4 +1,4 @@
-//! Go's `text/tabwriter` with tabs of eight as padding: the layout of the help texts.
+//! Aligns the columns of help texts like Go's `text/tabwriter`. It pads with tabs, which are eight characters wide.
 
 const TAB_WIDTH: usize = 8;
 const PADDING: usize = 1;
@@ -13,10 +13,10 @@ pub(crate) fn align(text: &str) -> String {
     out
 }
 
-/// Writes lines whose first columns have these `widths` already.
+/// Aligns and writes `lines`, recursing once per column. `widths` holds the widths of the columns measured so far.
 ///
-/// Each run of adjacent lines with a tab after the next column gets its own width for that column. The further columns
-/// of the run follow by recursion.
+/// As in Go, a column spans only adjacent lines that all have a tab-terminated cell in it. Each such run of lines gets
+/// its own width.
 fn format(lines: &[Vec<&str>], widths: &mut Vec<usize>, out: &mut String) {
     let column = widths.len();
     let has_column = |cells: &[&str]| cells.len() > column + 1;
@@ -34,7 +34,7 @@ fn format(lines: &[Vec<&str>], widths: &mut Vec<usize>, out: &mut String) {
     }
 }
 
-/// Writes lines, and pads each cell that has a width with tabs.
+/// Writes lines, using tabs to pad each cell to the width of its column.
 fn write(lines: &[Vec<&str>], widths: &[usize], out: &mut String) {
     for cells in lines {
         for (column, cell) in cells.iter().enumerate() {

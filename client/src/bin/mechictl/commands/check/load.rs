@@ -68,16 +68,16 @@ impl Stats {
     }
 }
 
-/// Runs the load on all clients concurrently; `done` counts the responses.
-pub(super) async fn run(clients: Vec<Client>, load: Load, done: Arc<AtomicU64>) -> Stats {
+/// Runs the load on all clients concurrently; `response_count` counts the responses.
+pub(super) async fn run(clients: Vec<Client>, load: Load, response_count: Arc<AtomicU64>) -> Stats {
     let begun = Instant::now();
     let load = Arc::new(load);
-    let next = Arc::new(AtomicU64::new(0));
+    let next_request = Arc::new(AtomicU64::new(0));
     let random = RandomState::new();
 
     let mut writers = JoinSet::new();
     for client in clients {
-        writers.spawn(write(client, load.clone(), next.clone(), done.clone(), random.clone()));
+        writers.spawn(write(client, load.clone(), next_request.clone(), response_count.clone(), random.clone()));
     }
 
     let mut stats = Stats::default();
@@ -92,19 +92,19 @@ pub(super) async fn run(clients: Vec<Client>, load: Load, done: Arc<AtomicU64>) 
     stats
 }
 
-/// Puts keys with one client until the load ends. `next` numbers the requests of all clients.
+/// Puts keys with one client until the load ends. `next_request` numbers the requests of all clients.
 async fn write(
     client: Client,
     load: Arc<Load>,
-    next: Arc<AtomicU64>,
-    done: Arc<AtomicU64>,
+    next_request: Arc<AtomicU64>,
+    response_count: Arc<AtomicU64>,
     random: RandomState,
 ) -> Stats {
     let mut stats = Stats::default();
     let value = bytes::Bytes::from(vec![0; load.value_bytes]);
 
     loop {
-        let number = next.fetch_add(1, Ordering::Relaxed);
+        let number = next_request.fetch_add(1, Ordering::Relaxed);
         if number >= load.requests_max {
             return stats;
         }
@@ -122,7 +122,7 @@ async fn write(
             Ok(_) => stats.latencies.push(begun.elapsed().as_secs_f64()),
             Err(error) => *stats.errors.entry(etcdctl_message(&error)).or_default() += 1,
         }
-        done.fetch_add(1, Ordering::Relaxed);
+        response_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 

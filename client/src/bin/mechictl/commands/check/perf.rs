@@ -104,9 +104,9 @@ fn judge(stats: &Stats, puts_per_second: u32) -> Result<(), Exit> {
     }
 }
 
-/// Deletes the written keys, and compacts if `compacts` is set. A failed deletion returns `Ok(false)` instead of an
-/// error, so that the caller still prints the measurements.
-async fn clean_up(session: &Session, prefix: &[u8], compacts: bool) -> Result<bool, Exit> {
+/// Deletes the written keys, and compacts if `should_compact` is set. A failed deletion returns `Ok(false)` instead of
+/// an error, so that the caller still prints the measurements.
+async fn clean_up(session: &Session, prefix: &[u8], should_compact: bool) -> Result<bool, Exit> {
     let revision = match delete(&session.client, prefix).await {
         Ok(revision) => revision,
         Err(error) => {
@@ -115,7 +115,7 @@ async fn clean_up(session: &Session, prefix: &[u8], compacts: bool) -> Result<bo
         }
     };
 
-    if compacts {
+    if should_compact {
         compact(session, revision).await?;
     }
     Ok(true)

@@ -1,4 +1,4 @@
-//! Says on standard error why a call of another command has failed, or takes long.
+//! Explains on standard error why a request has failed or is slow, for commands other than `doctor`.
 //!
 //! A refused login is explained from its error alone. After a timeout or an alarm, we run the doctor's checks and print
 //! the findings that could have caused the failure. Other server errors need no explanation.

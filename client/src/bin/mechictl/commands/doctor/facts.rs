@@ -42,7 +42,7 @@ pub(super) fn subjects(survey: &Survey) -> Vec<(&'static str, String)> {
     }
     vec![
         ("space", largest_prefix(survey)),
-        ("undo", reach_of_undo(survey)),
+        ("undo", undo_window(survey)),
         ("backups", last_backup(survey)),
         ("disks", disks(survey)),
         ("clocks", clocks(survey)),
@@ -69,7 +69,7 @@ fn largest_prefix(survey: &Survey) -> String {
     }
 }
 
-fn reach_of_undo(survey: &Survey) -> String {
+fn undo_window(survey: &Survey) -> String {
     let Some(compacted) = survey.visits.iter().filter_map(Visit::compact_revision).max() else {
         return "unknown: no member's /metrics were read".to_owned();
     };

@@ -153,8 +153,8 @@ impl Survey {
         self.answering().into_iter().filter(|visit| visit.is_leader()).max_by_key(|visit| visit.applied_index())
     }
 
-    /// Whether a linearizable read has proven that there is a quorum. If a member refused our read, we settle for that
-    /// member knowing a leader.
+    /// Whether a linearizable read has proven that there is a quorum. If a member refused our read, it is enough that
+    /// this member knows a leader.
     pub(super) fn has_quorum(&self) -> bool {
         self.visits.iter().any(|visit| match visit.answers.read {
             Read::Confirmed => true,

@@ -89,7 +89,7 @@ impl Visit {
         &self.client.endpoints()[0]
     }
 
-    /// The member that has answered.
+    /// The id of the member that has answered.
     pub(super) fn id(&self) -> Option<u64> {
         let by_status = self.answers.status.as_ref().and_then(|status| status.header).map(|header| header.member_id);
         by_status.or_else(|| self.metrics()?.member_id())
@@ -202,7 +202,8 @@ impl Visit {
     }
 
     /// How far the member's clock is ahead of this machine's; negative if it is behind. The member read its clock at
-    /// some point during our request, so this returns the smallest offset that is consistent with that.
+    /// some point during our request, so the offset is only known within a range. Returns the value in that range
+    /// closest to zero.
     pub(super) fn clock_offset_seconds(&self) -> Option<f64> {
         let (before, after) = self.scrape.as_ref().ok()?.span;
         let clock = self.metric("mechi_clock_seconds")?;
@@ -299,8 +300,8 @@ impl Scrape {
             return Err(obstacle);
         }
 
-        let left = time_limit.saturating_sub(began.elapsed());
-        let scheme_obstacle = timeout(left, Obstacle::of_scheme(endpoint, left / 2)).await;
+        let time_left = time_limit.saturating_sub(began.elapsed());
+        let scheme_obstacle = timeout(time_left, Obstacle::of_scheme(endpoint, time_left / 2)).await;
         Err(scheme_obstacle.ok().flatten().unwrap_or(obstacle))
     }
 }

@@ -67,8 +67,8 @@ pub(crate) enum Past<'a> {
 }
 
 impl Past<'_> {
-    /// Passes the events of the newest span up to revision `until` to `sink`. Continuous backups have one span for each
-    /// backup; a cluster or a snapshot has a single span.
+    /// Finds the newest span that starts before `until`, and passes its events to `sink`, stopping at that revision.
+    /// Continuous backups have one span for each backup; a cluster or a snapshot has a single span.
     pub(crate) async fn read(
         &self,
         keys: &Keys,

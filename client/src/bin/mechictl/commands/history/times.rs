@@ -12,8 +12,8 @@ use mechi_client::proto::mechi::v1::{RevisionSummary, RevisionsResponse};
 use mechi_client::{Keys, Kind};
 use std::ops::RangeInclusive;
 
-/// Returns a revision at which `keys` had the state that they had at the time `wall_ms`. This is their last change
-/// before the first change that is dated after `wall_ms`.
+/// Returns a revision at which `keys` had the state that they had at the time `wall_ms`. It finds the first change
+/// dated after `wall_ms`, and returns the revision of the change before it.
 pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) -> Result<i64, String> {
     let (search, oldest_page) = search(session, keys, wall_ms).await?;
     let newest = oldest_page.header.unwrap_or_default().revision;
@@ -161,7 +161,8 @@ struct Contradiction {
     revisions: RangeInclusive<i64>,
 }
 
-/// A search for a time, from the newest change back. A change is *due* unless it is dated after that time.
+/// Searches the changes, newest first, for the time `wanted_ms`. A change is *due* if it is dated at or before that
+/// time.
 #[derive(Debug, Default)]
 struct Search {
     wanted_ms: i64,

@@ -67,7 +67,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Answers a request from one member.
+/// Answers a request by reading from one member.
 async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, String> {
     let client = &reader.client;
     let revision = query.number("revision")?;
@@ -385,7 +385,7 @@ async fn changes(client: &Client, prefix: Bytes, mut next: i64) -> Result<Value,
                     Some(change) if !batch.is_progress() => change.revision,
                     _ => batch.revision(),
                 };
-                // A page that has fallen far behind skips ahead.
+                // Skip ahead if the browser has fallen far behind.
                 let oldest_wanted = batch.revision() - UI_CHANGES_BEHIND_MAX as i64;
                 next = next.max(seen_until + 1).max(oldest_wanted);
             }

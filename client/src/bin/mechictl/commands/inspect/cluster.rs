@@ -215,7 +215,7 @@ impl Cluster {
         self.choose_reader(&members, &poll);
 
         let reports = members.iter().filter_map(|member| Some((member.id, poll.of(member)?.load.clone().ok()?)));
-        let backup_proven_seconds = self.known.lock().keep(reports, &own_addresses);
+        let backup_proven_seconds = self.known.lock().store_reports(reports, &own_addresses);
         let load = self.load(window);
 
         json!({
@@ -281,7 +281,7 @@ impl Cluster {
         clients
     }
 
-    /// Asks one endpoint. `answered` tells whether any has answered in this poll.
+    /// Asks one endpoint. `answered` tells whether any endpoint has answered in this poll.
     async fn ask(&self, client: Client, answered: &watch::Sender<bool>) -> Answers {
         let began = Instant::now();
         let status = async {
@@ -332,8 +332,8 @@ impl Cluster {
 }
 
 impl Known {
-    /// Keeps the reports of one poll, and returns the time of the newest backup that is known to be proven.
-    fn keep(&mut self, reports: impl Iterator<Item = (u64, LoadResponse)>, own: &[SocketAddr]) -> i64 {
+    /// Stores the load reports of one poll, and returns the time of the newest backup that is known to be proven.
+    fn store_reports(&mut self, reports: impl Iterator<Item = (u64, LoadResponse)>, own: &[SocketAddr]) -> i64 {
         self.reports.retain(|id, _| self.members.iter().any(|member| member.id == *id));
         self.reporting.clear();
         for (id, report) in reports {

@@ -162,7 +162,7 @@ pub(super) fn sum(loads: &[LoadResponse]) -> Value {
 
     // Every member applies all writes, so adding up their lists of written keys would count each write several times.
     // Use only the report with the most writes.
-    let writes = loads.iter().max_by_key(|load| load.keys.iter().map(|key| key.requests).sum::<u64>());
+    let report_with_most_writes = loads.iter().max_by_key(|load| load.keys.iter().map(|key| key.requests).sum::<u64>());
     let proven = loads.iter().map(|load| load.backup_proven_seconds).max().filter(|seconds| *seconds > 0);
     json!({
         "window_seconds": loads.iter().map(|load| (load.window_micros as f64 / 1e6).round() as u64).max(),
@@ -172,7 +172,7 @@ pub(super) fn sum(loads: &[LoadResponse]) -> Value {
         "clients": rows(loads, |load| &load.clients),
         "connections": rows(loads, |load| &load.connections),
         "prefixes": rows(loads, |load| &load.prefixes),
-        "keys": rows(writes.map_or(&[], std::slice::from_ref), |load| &load.keys),
+        "keys": rows(report_with_most_writes.map_or(&[], std::slice::from_ref), |load| &load.keys),
         "watchers": watchers.collect::<Value>(),
         "has_backups": loads.iter().any(|load| load.has_backups),
         "backup_gap_revisions": loads.iter().map(|load| load.backup_gap_revisions).max().unwrap_or(0),
@@ -244,7 +244,8 @@ fn rows(loads: &[LoadResponse], list: fn(&LoadResponse) -> &[Load]) -> Vec<Value
     rows.iter().filter(|row| kept_names.contains(&row.heaviest.name)).map(Row::json).collect()
 }
 
-/// The milliseconds within which a `share` of all requests ended, rounded up to the histogram's next bound.
+/// The latency quantile in milliseconds, such as p99 for a `share` of 0.99. It is rounded up to the upper bound of its
+/// histogram bucket.
 fn quantile(loads: &[LoadResponse], share: f64) -> Option<f64> {
     let bucket_count = loads.iter().map(|load| load.latencies.len()).max()?;
     let requests_in_first =

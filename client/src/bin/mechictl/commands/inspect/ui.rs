@@ -1,9 +1,9 @@
 //! `ui`: serves a read-only page on loopback, to the browser that has opened the printed link.
 //!
-//! A link may end up on a browser's command line, where all users of the machine can read it. So it works once, and
-//! redirects to a path with a second token that is printed nowhere. We do not use a cookie, since the browser would
-//! also send it to servers on the host's other ports. Another user could still open the link first, so on Linux the
-//! connections of other users are refused.
+//! A link may end up on a browser's command line, where all users of the machine can read it. So each link works only
+//! once, and redirects to a path with a second token that is printed nowhere. We do not use a cookie, since the browser
+//! would also send it to servers on the host's other ports. Another user could still open the link first, so on Linux
+//! the connections of other users are refused.
 
 use super::cluster::Cluster;
 use super::samples::Samples;
@@ -136,7 +136,8 @@ impl Site {
         let _ = server.serve_connection(TokioIo::new(stream), service).await;
     }
 
-    /// Why the user at the other end of a connection may not use the page.
+    /// Checks the local user at the other end of a connection. Returns the reason for refusing them, or `None` if they
+    /// are allowed.
     async fn refusal_of(&self, from: SocketAddr) -> Option<String> {
         if !cfg!(target_os = "linux") {
             return None;

@@ -1,4 +1,4 @@
-//! Compares what the voters store beside keys: users, roles, leases and alarms.
+//! Compares the voters' *items*, that is, their data other than keys: users, roles, leases and alarms.
 //!
 //! These items cannot be read at a fixed revision, so a concurrent change by a client may look like a difference
 //! between members. An item is therefore reported only if it differs in every attempt.

@@ -1,4 +1,4 @@
-//! Judges what the members say: versions, health, alarms, the list of members, and the size.
+//! Turns the members' responses into findings about versions, health, alarms, the list of members, and the size.
 
 use super::{Answer, Finding, name};
 use crate::printers::humanize::bytes;

@@ -44,19 +44,19 @@ struct Observation {
 /// What the server says.
 struct Server {
     /// Why its certificate is not trusted.
-    distrust: Option<String>,
+    certificate_error: Option<String>,
     /// Whether authentication is enabled, or why that is not known.
     is_auth_enabled: Result<bool, String>,
     /// The members, or why they are not known.
     members: Result<Vec<Member>, String>,
-    /// Whether it says that it runs with `--insecure-peers`.
+    /// Whether the server reports that it runs with `--insecure-peers`.
     insecure_peers: bool,
 }
 
 impl Server {
     /// The result for a server that could not be queried.
-    fn unasked(why: String) -> Self {
-        Self { distrust: None, is_auth_enabled: Err(why), members: Ok(Vec::new()), insecure_peers: false }
+    fn unknown(why: String) -> Self {
+        Self { certificate_error: None, is_auth_enabled: Err(why), members: Ok(Vec::new()), insecure_peers: false }
     }
 }
 
@@ -95,7 +95,7 @@ async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Observ
     let has_certificate = config.tls.as_ref().is_some_and(|tls| tls.identity_files.is_some());
     let server = match &secure {
         Ok(secure) if !secure.serves_anyone && !has_certificate => {
-            Server::unasked("the server requires a client certificate".to_owned())
+            Server::unknown("the server requires a client certificate".to_owned())
         }
         Ok(_) => ask(config.clone(), format!("https://{address}")).await,
         Err(_) if is_plain => {
@@ -150,17 +150,17 @@ pub(crate) fn is_remote_without_tls(url: &str) -> bool {
 async fn ask(mut config: Config, url: String) -> Server {
     config.endpoints = vec![url];
 
-    let mut distrust = None;
+    let mut certificate_error = None;
     if let Err(Error::Unavailable { last }) = Client::connect(config.clone()).await
         && last.contains(UNTRUSTED)
     {
-        distrust = Some(last.split("TLS: ").last().unwrap_or_default().to_owned());
+        certificate_error = Some(last.split("TLS: ").last().unwrap_or_default().to_owned());
         remove_secrets(&mut config);
         config.tls = Some(config.tls.unwrap_or_default().insecure_skip_verify());
     }
     let client = match Client::lazy(config) {
         Ok(client) => client,
-        Err(error) => return Server { distrust, ..Server::unasked(etcdctl_message(&error)) },
+        Err(error) => return Server { certificate_error, ..Server::unknown(etcdctl_message(&error)) },
     };
 
     let is_auth_enabled = match client.auth_status().await {
@@ -172,7 +172,7 @@ async fn ask(mut config: Config, url: String) -> Server {
 
     let responds = members.is_ok() || is_auth_enabled.is_ok();
     let insecure_peers = responds && client.health_check(INSECURE_PEERS.to_owned()).await.is_ok();
-    Server { distrust, is_auth_enabled, members, insecure_peers }
+    Server { certificate_error, is_auth_enabled, members, insecure_peers }
 }
 
 /// Whether an error is a refusal by the server's authentication.
@@ -194,7 +194,7 @@ fn judge(target: &str, seen: &Observation) -> Vec<Finding> {
     let mut findings = vec![encryption(target, seen)];
     if let Ok(secure) = &seen.secure {
         findings.push(tls_versions(target, seen));
-        findings.push(certificate(target, &secure.certificate, seen.server.distrust.as_deref()));
+        findings.push(certificate(target, &secure.certificate, seen.server.certificate_error.as_deref()));
         findings.push(client_certificates(target, seen));
     }
     findings.push(authentication(target, seen));
@@ -276,10 +276,10 @@ fn encryption(target: &str, seen: &Observation) -> Finding {
     }
 }
 
-/// Checks the server's certificate; `distrust` is why the client does not trust it.
-fn certificate(target: &str, der: &[u8], distrust: Option<&str>) -> Finding {
+/// Checks the server's certificate; `certificate_error` is why the client does not trust it.
+fn certificate(target: &str, der: &[u8], certificate_error: Option<&str>) -> Finding {
     const CHECK: &str = "certificate";
-    match distrust {
+    match certificate_error {
         Some(why) => {
             Finding::fail(target, CHECK, why, "name the CA that issued it with --cacert; `mechi certs` has one")
         }
@@ -341,7 +341,12 @@ mod tests {
     }
 
     fn server(is_auth_enabled: bool) -> Server {
-        Server { distrust: None, is_auth_enabled: Ok(is_auth_enabled), members: Ok(Vec::new()), insecure_peers: false }
+        Server {
+            certificate_error: None,
+            is_auth_enabled: Ok(is_auth_enabled),
+            members: Ok(Vec::new()),
+            insecure_peers: false,
+        }
     }
 
     fn secure(serves_anyone: bool) -> Result<Secure, String> {

@@ -100,7 +100,7 @@ pub(super) async fn since(session: &Session, scope: &Scope, revision: i64) -> Re
     })
 }
 
-/// What is known of a key.
+/// The state of a key after the events that the search has seen so far.
 #[derive(Clone, Copy)]
 enum KeyState {
     /// The key was last written at this revision.
@@ -116,7 +116,7 @@ struct Ending {
     wall_ms: i64,
     key_hash: u64,
     /// The last revision that had written the key; 0 if that is not in the history.
-    written: i64,
+    last_write: i64,
     is_subject: bool,
     /// Whether it set a `deletionTimestamp`; otherwise it removed the key.
     is_mark: bool,
@@ -129,7 +129,7 @@ struct Step {
     wall_ms: i64,
     keys: u64,
     /// The last revision that had written any of these keys; 0 if that is not in the history.
-    written: i64,
+    last_write: i64,
 }
 
 /// Collects the endings in one span of the history. It takes the events oldest first.
@@ -167,7 +167,7 @@ impl<'a> Search<'a> {
         if value.as_ref().is_some_and(|value| !objects::is_terminating(value)) {
             self.key_states.insert(key_hash, KeyState::Written(revision));
         } else {
-            self.end(Ending { revision, wall_ms, key_hash, written: 0, is_subject, is_mark: value.is_some() });
+            self.end(Ending { revision, wall_ms, key_hash, last_write: 0, is_subject, is_mark: value.is_some() });
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl<'a> Search<'a> {
     fn end(&mut self, ending: Ending) {
         match self.key_states.insert(ending.key_hash, KeyState::Ended) {
             Some(KeyState::Ended) => {}
-            Some(KeyState::Written(written)) => self.endings.push(Ending { written, ..ending }),
+            Some(KeyState::Written(last_write)) => self.endings.push(Ending { last_write, ..ending }),
             None => self.endings.push(ending),
         }
     }
@@ -185,8 +185,8 @@ impl<'a> Search<'a> {
     fn followed_by(mut self, newer: Self) -> Result<Self, String> {
         for ending in newer.endings {
             self.check_limit()?;
-            if ending.written > 0 {
-                self.key_states.insert(ending.key_hash, KeyState::Written(ending.written));
+            if ending.last_write > 0 {
+                self.key_states.insert(ending.key_hash, KeyState::Written(ending.last_write));
             }
             self.end(ending);
         }
@@ -205,8 +205,8 @@ impl<'a> Search<'a> {
         self.endings.iter().rfind(|ending| ending.is_subject || self.subject.is_none())
     }
 
-    /// Determines the last deletion from the collected endings. The search has covered the revisions after `after`, up
-    /// to `seen_until`.
+    /// Determines the last deletion from the collected endings. The search has covered the revisions `(after,
+    /// seen_until]`.
     fn finish(&self, after: i64, seen_until: i64) -> Option<Deletion> {
         let last = self.last_ending()?;
         if last.is_subject && last.is_mark {
@@ -218,16 +218,16 @@ impl<'a> Search<'a> {
         // client may have removed its objects' keys directly, and the namespace's own key last.
         let steps = self.steps(last.revision);
         let mut first = steps.len() - 1;
-        let mut written = steps[first].written;
-        while first > 0 && steps[first - 1].is_same_deletion_as(&steps[first], written) {
+        let mut last_write = steps[first].last_write;
+        while first > 0 && steps[first - 1].is_same_deletion_as(&steps[first], last_write) {
             first -= 1;
-            written = written.max(steps[first].written);
+            last_write = last_write.max(steps[first].last_write);
         }
 
         let Step { revision, wall_ms, .. } = steps[first];
         let is_one_key = self.scope.keys.end.is_empty();
         let earlier = first.checked_sub(1).filter(|_| !is_one_key).map(|position| steps[position].revision);
-        let may_have_begun_earlier = !is_one_key && first == 0 && written == 0 && after > 1;
+        let may_have_begun_earlier = !is_one_key && first == 0 && last_write == 0 && after > 1;
         Some(Deletion { revision, wall_ms, earlier, unseen_until: may_have_begun_earlier.then_some(after), seen_until })
     }
 
@@ -238,19 +238,19 @@ impl<'a> Search<'a> {
             revision: endings[0].revision,
             wall_ms: endings[0].wall_ms,
             keys: endings.len() as u64,
-            written: endings.iter().map(|ending| ending.written).max().unwrap_or(0),
+            last_write: endings.iter().map(|ending| ending.last_write).max().unwrap_or(0),
         };
         self.endings[..count].chunk_by(|a, b| a.revision == b.revision).map(step).collect()
     }
 }
 
 impl Step {
-    /// Whether this step belongs to the same deletion as the `next` step. `written` is the last revision that wrote any
-    /// key that this deletion removes from `next` on.
-    fn is_same_deletion_as(&self, next: &Self, written: i64) -> bool {
+    /// Whether this step belongs to the same deletion as the `next` step. `last_write` is the revision of the latest
+    /// write to the keys that `next` and the later steps delete.
+    fn is_same_deletion_as(&self, next: &Self, last_write: i64) -> bool {
         let is_long_ago = self.wall_ms > 0 && next.wall_ms - self.wall_ms > UNDO_DELETION_GAP_MAX.as_millis() as i64;
         let is_separate_action = self.keys == 1 && next.keys > 1;
-        self.revision > written && !is_long_ago && !is_separate_action
+        self.revision > last_write && !is_long_ago && !is_separate_action
     }
 }
 

@@ -183,8 +183,8 @@ fn read_progress(reader: &mut BufReader<File>, file: &File) -> io::Result<Settle
 impl Journal {
     /// Saves a plan before its first write, in the first folder in which that succeeds.
     ///
-    /// The plan goes back to `revision`, was made at the cluster's revision `planned_at`, and leaves `left` differing
-    /// keys alone.
+    /// The plan goes back to `revision`, was made at the cluster's revision `planned_at`, and skips `left` keys that
+    /// differ from the old state.
     pub(super) fn begin(
         call: &Call,
         identity: Identity,
@@ -218,7 +218,7 @@ impl Journal {
         Err(format!("save the plan (XDG_STATE_HOME names a folder for it): {}", failures.join("; ")))
     }
 
-    /// Opens the unfinished undo that the command line repeats, and reads its plan.
+    /// Looks for the journal of an interrupted run of the same command, and loads its plan.
     pub(super) fn find(
         call: &Call,
         identity: &Identity,

@@ -193,7 +193,7 @@ async fn prepare(
     let origin = Origin::of(call);
     let identity = Identity::new(call, wanted, &header, origin.as_ref())?;
 
-    // Skip the checks for space and quotas when resuming: they would count the changes that are already written twice.
+    // Skip the checks for space and quotas when resuming: they would double-count the changes that are already written.
     if let Some((journal, plan)) = Journal::find(call, &identity, wanted, &header, report)? {
         check_still_last(session, wanted, &journal).await?;
         announce_resumption(&journal);
@@ -317,7 +317,7 @@ fn explain_empty_plan(wanted: &Wanted, plan: &Plan, present_count: i64, report: 
     }
 }
 
-/// Says where a plan does less for objects of Kubernetes than the user may expect.
+/// Warns if the plan restores a namespace without its objects, or contains Kubernetes values that we cannot decode.
 fn warn_about_kubernetes(keys: &Keys, plan: &Plan) {
     let is_namespace_key = keys.end.is_empty() && objects::folder(&keys.key) == b"namespaces";
     if is_namespace_key && plan.has_objects {

@@ -101,7 +101,7 @@ pub(super) fn name(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
 }
 
-/// The last but one part of a key, which is the namespace of an object that has one.
+/// The second to last part of a key. For a namespaced object, this is its namespace.
 pub(super) fn folder(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default()
 }
@@ -133,33 +133,34 @@ pub(super) fn is_in(namespace: &str, key: &[u8], value: &[u8]) -> bool {
     is_of_kubernetes && (is_namespace_itself || folder == Some(namespace))
 }
 
-/// Replaces the owner references of the object `value` with those of the object `model`, or removes them if `model` is
-/// `None`. All other fields are kept. The result is plain protobuf or JSON, which every kube-apiserver reads.
-pub(super) fn with_owners(value: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
+/// Replaces the owner references of the object `value` with those of the object `owners_from`, or removes them if
+/// `owners_from` is `None`. All other fields are kept. The result is plain protobuf or JSON, which every kube-apiserver
+/// reads.
+pub(super) fn with_owners(value: &[u8], owners_from: Option<&[u8]>) -> Option<Bytes> {
     let value = stored::unwrap(value).ok()?;
-    let model = model.map(stored::unwrap).transpose().ok()?;
+    let owners_from = owners_from.map(stored::unwrap).transpose().ok()?;
 
     match value.strip_prefix(MAGIC) {
-        Some(envelope) => protobuf_with_owners(envelope, model.as_deref()),
-        None => json_with_owners(&value, model.as_deref()),
+        Some(envelope) => protobuf_with_owners(envelope, owners_from.as_deref()),
+        None => json_with_owners(&value, owners_from.as_deref()),
     }
 }
 
-fn json_with_owners(value: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
+fn json_with_owners(value: &[u8], owners_from: Option<&[u8]>) -> Option<Bytes> {
     let mut object: Value = serde_json::from_slice(value).ok()?;
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
 
     metadata.remove("ownerReferences");
-    if let Some(model) = model {
-        let model: Value = serde_json::from_slice(model).ok()?;
-        metadata.insert("ownerReferences".to_owned(), model["metadata"]["ownerReferences"].clone());
+    if let Some(owners_from) = owners_from {
+        let owners_from: Value = serde_json::from_slice(owners_from).ok()?;
+        metadata.insert("ownerReferences".to_owned(), owners_from["metadata"]["ownerReferences"].clone());
     }
     Some(object.to_string().into())
 }
 
-fn protobuf_with_owners(envelope: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
-    let owners = match model {
-        Some(model) => owner_references(metadata(model.strip_prefix(MAGIC)?)?)?,
+fn protobuf_with_owners(envelope: &[u8], owners_from: Option<&[u8]>) -> Option<Bytes> {
+    let owners = match owners_from {
+        Some(owners_from) => owner_references(metadata(owners_from.strip_prefix(MAGIC)?)?)?,
         None => Vec::new(),
     };
 

@@ -39,10 +39,10 @@ impl Chooser<'_> {
         let (mut old, mut deletion) = match to {
             To::Moment(moment) => (self.open(Some(moment)).await?, None),
             To::Deletion => {
-                let deletion = self.find_last().await?.ok_or_else(|| self.none_found())?;
+                let deletion = self.find_last().await?.ok_or_else(|| self.no_deletion_message())?;
                 (self.open_before(&deletion).await?, Some(deletion))
             }
-            To::Newest => self.newest_with_the_keys().await?,
+            To::Newest => self.open_newest_or_before_deletion().await?,
         };
         let is_found_by_search = deletion.is_some();
 
@@ -84,7 +84,7 @@ impl Chooser<'_> {
 
     /// Opens the newest state of a backup. If the lost keys are missing there too, opens the state before their
     /// deletion instead, and also returns that deletion.
-    async fn newest_with_the_keys(&self) -> Result<(Source, Option<Deletion>), String> {
+    async fn open_newest_or_before_deletion(&self) -> Result<(Source, Option<Deletion>), String> {
         let mut newest = self.open(None).await?;
 
         let is_lost = if self.names_namespace() {
@@ -107,7 +107,7 @@ impl Chooser<'_> {
             Some(deletion) => Ok((self.open_before(&deletion).await?, Some(deletion))),
             // The backup lacks the namespace's key, but may still have its objects.
             None if self.has_any_key(&mut newest).await? => Ok((newest, None)),
-            None => Err(self.none_found()),
+            None => Err(self.no_deletion_message()),
         }
     }
 
@@ -120,13 +120,13 @@ impl Chooser<'_> {
 
         let what = self.describe_scope();
         let revision = old.revision();
-        let Some(then) = self.subject_in(old).await?.and_then(|then| Object::read(&then.value)) else {
+        let Some(old_namespace) = self.subject_in(old).await?.and_then(|record| Object::read(&record.value)) else {
             return Err(format!(
                 "{what} cannot be read, as when it is encrypted, so the beginning of its deletion is unknown: give \
                  --to a revision before the put that marked it, which `mechictl history` lists"
             ));
         };
-        if then.is_stored_in(self.subject_now().await?.as_ref()) {
+        if old_namespace.is_stored_in(self.subject_now().await?.as_ref()) {
             return Err(format!(
                 "{what} is back since its last deletion. To return it to the state before that, give --to={revision}"
             ));
@@ -149,7 +149,7 @@ impl Chooser<'_> {
         }
     }
 
-    fn none_found(&self) -> String {
+    fn no_deletion_message(&self) -> String {
         let other_ways = if self.names_namespace() {
             "For objects in a namespace that still exists, name their key or prefix, or give --to"
         } else if self.scope.keys.end.is_empty() {

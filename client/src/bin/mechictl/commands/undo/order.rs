@@ -42,7 +42,7 @@ enum Step {
     /// Objects that cannot be read, which may have owners.
     Opaque,
     /// The objects in closed namespaces, owners first. Those that cannot be read have no height, and come last.
-    Enclosed(Reverse<Option<u8>>),
+    InClosedNamespace(Reverse<Option<u8>>),
     /// The closed namespaces.
     Last,
 }
@@ -50,7 +50,7 @@ enum Step {
 impl Step {
     /// Whether it writes closed namespaces, or objects in them.
     fn is_closed(self) -> bool {
-        matches!(self, Self::Enclosed(_) | Self::Last)
+        matches!(self, Self::InClosedNamespace(_) | Self::Last)
     }
 }
 
@@ -65,7 +65,7 @@ struct Returning {
     closed_uids: HashSet<u64>,
 }
 
-/// The writing of one plan.
+/// The state needed while one plan is being written.
 struct Run<'a> {
     session: &'a Session,
     keys: &'a Keys,
@@ -172,7 +172,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Writes those of a step's objects that are not stored yet, or no longer. This is for closed namespaces and their
+    /// Writes the objects of `step` that are currently missing from the store. Used for closed namespaces and their
     /// contents. Returns whether it tried to write any.
     ///
     /// Kubernetes may have continued to delete the namespace since the plan was made. So each write is guarded by the
@@ -209,7 +209,7 @@ impl Run<'_> {
     async fn rewrite_until_stable(&mut self, steps: &BTreeSet<Step>) -> Result<(), String> {
         for _ in 0..UNDO_ATTEMPTS_MAX {
             let mut is_stable = true;
-            for &step in steps.iter().filter(|step| matches!(step, Step::Enclosed(_))) {
+            for &step in steps.iter().filter(|step| matches!(step, Step::InClosedNamespace(_))) {
                 if self.write_missing(step).await? {
                     complain("controllers have deleted some objects again, so these are written once more");
                     is_stable = false;
@@ -331,14 +331,18 @@ impl Returning {
             if !change.is_opaque() {
                 return Step::Height(0);
             }
-            return if is_closed(objects::folder(&change.key)) { Step::Enclosed(Reverse(None)) } else { Step::Opaque };
+            return if is_closed(objects::folder(&change.key)) {
+                Step::InClosedNamespace(Reverse(None))
+            } else {
+                Step::Opaque
+            };
         };
 
         let height = self.heights.get(&object.uid).copied().unwrap_or(0);
         match object.kind.as_str() {
             "Namespace" if is_closed(objects::name(&change.key)) => Step::Last,
             "Namespace" | "CustomResourceDefinition" => Step::First,
-            _ if is_closed(&object.namespace) => Step::Enclosed(Reverse(Some(height))),
+            _ if is_closed(&object.namespace) => Step::InClosedNamespace(Reverse(Some(height))),
             _ => Step::Height(height),
         }
     }

@@ -175,7 +175,8 @@ impl Plan {
         Ok((0..self.changes).map(move |_| read_record(&mut reader).map_err(temporary_file_error)))
     }
 
-    /// Counts a change, and remembers what the order of the writes depends on.
+    /// Counts a change. For a Kubernetes object, also records its uid and owners, which determine the order of the
+    /// writes.
     fn note(&mut self, change: &Change) -> Result<(), String> {
         self.changes += 1;
         let Some(object) = change.object() else {
@@ -259,8 +260,8 @@ impl<'a> Planner<'a> {
             is_kept: false,
         };
 
-        let is_done = change.is_in_effect(now);
-        let needs_no_write = is_done && !self.is_being_emptied;
+        let is_unchanged = change.is_in_effect(now);
+        let needs_no_write = is_unchanged && !self.is_being_emptied;
         if needs_no_write || !self.scope.covers(&change, now) {
             return Ok(());
         }
@@ -270,7 +271,7 @@ impl<'a> Planner<'a> {
 
         // Do not restore an object that was already terminating, since Kubernetes would just finish deleting it.
         if !self.scope.terminating && is_terminating(then) {
-            if is_done {
+            if is_unchanged {
                 return Ok(());
             }
             match self.goal {
@@ -279,7 +280,7 @@ impl<'a> Planner<'a> {
             }
             return Ok(());
         }
-        if is_done {
+        if is_unchanged {
             return self.add(&Change { is_returning: change.object().is_some(), is_kept: true, ..change });
         }
 

@@ -26,7 +26,7 @@ pub(super) struct Writer<'a> {
     /// The number of changes that an earlier, interrupted run has settled, counted in the order in which they are
     /// written.
     earlier_settled_count: u64,
-    /// The hashed keys of the objects that an earlier process has left.
+    /// The hashed keys of the objects that an earlier run gave up on.
     earlier_left: HashSet<u64>,
     /// The number of changes that [`Writer::write_all`] has processed so far.
     position: u64,
@@ -80,8 +80,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes changes, which must be sorted by key. Skips a change that an earlier run has written if it is still in
-    /// effect.
+    /// Writes changes, which must be sorted by key. Skips changes from an earlier run that are still in effect.
     pub(super) async fn write_all(
         &mut self,
         keys: &Keys,

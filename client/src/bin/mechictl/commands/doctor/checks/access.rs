@@ -1,4 +1,5 @@
-//! Checks whether this client can reach the members: its endpoints, TLS settings and login.
+//! Checks whether this client can reach the members: its endpoints, TLS settings and login. In all checks, `ctl` is the
+//! program's name with its connection flags, with which suggested commands begin.
 
 use super::super::finding::{Cause, Finding, listed};
 use super::super::obstacle::Obstacle;
@@ -78,7 +79,7 @@ fn clusters_by_members(survey: &Survey) -> Option<Vec<String>> {
     Some(clusters).filter(|clusters| clusters.len() > 1)
 }
 
-/// Whether an endpoint has reached no member because it is a member's peer URL.
+/// Whether a visit failed because its endpoint is a peer URL instead of a client URL.
 fn is_peer_url(survey: &Survey, visit: &Visit) -> bool {
     let (address, _) = address_and_host(visit.url());
     let mut peer_urls = survey.members.iter().flat_map(|member| &member.peer_ur_ls);

@@ -54,7 +54,7 @@ pub(in super::super) fn known(survey: &Survey) -> Vec<KnownCertificate> {
 
     let refused = survey.visits.iter().filter(|visit| visit.obstacle().is_some());
     for visit in survey.answering().into_iter().chain(refused) {
-        for (flag, end) in files_of(visit) {
+        for (flag, end) in expiry_by_flag(visit) {
             let holder = Holder::Member(survey.name_at(visit), flag.to_owned());
             all.push(KnownCertificate { holder, end, notice_seconds: CERTIFICATE_NOTICE_SECONDS });
         }
@@ -65,7 +65,7 @@ pub(in super::super) fn known(survey: &Survey) -> Vec<KnownCertificate> {
 }
 
 /// For each of a member's certificate files, returns the flag that names the file and the earliest expiry in it.
-fn files_of(visit: &Visit) -> Vec<(&str, i64)> {
+fn expiry_by_flag(visit: &Visit) -> Vec<(&str, i64)> {
     let end_from_handshake = match visit.obstacle() {
         Some(Obstacle::ServerExpired(end)) => Some(*end),
         _ => visit.certificate_end,
@@ -106,39 +106,39 @@ fn other_clients(survey: &Survey) -> Vec<KnownCertificate> {
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let now = now_seconds() as i64;
     let mut due = known(survey);
-    due.retain(|one| one.end.saturating_sub(now) < one.notice_seconds);
-    due.sort_by_key(|one| one.end);
+    due.retain(|certificate| certificate.end.saturating_sub(now) < certificate.notice_seconds);
+    due.sort_by_key(|certificate| certificate.end);
 
     let mut findings = Vec::new();
     let mut flags_by_member = BTreeMap::<&str, Vec<String>>::new();
-    let mut first_end_of_members = None;
-    for one in &due {
-        let (severity, when) = urgency(one.end, now);
-        match &one.holder {
+    let mut earliest_member_expiry = None;
+    for certificate in &due {
+        let (severity, when) = urgency(certificate.end, now);
+        match &certificate.holder {
             Holder::Own(flag) => {
                 let text = format!("this client's certificate in --{flag} {when}");
-                let finding = with_renewal(survey, Finding::new(severity, Cause::OwnCertificate, text));
+                let finding = with_renewal_advice(survey, Finding::new(severity, Cause::OwnCertificate, text));
                 findings.push(finding.advise("If this client has a copy of that file, replace it with the new one"));
             }
             Holder::Client(name) => {
                 let text =
                     format!("the certificate of the client {name:?} {when}. Its next connection after that fails");
-                let finding = with_renewal(survey, Finding::new(severity, Cause::ClientCertificate, text));
+                let finding = with_renewal_advice(survey, Finding::new(severity, Cause::ClientCertificate, text));
                 findings.push(finding.advise("Copy the new file to that client, and restart it so that it reconnects"));
             }
             Holder::Member(name, flag) => {
                 flags_by_member.entry(name).or_default().push(format!("--{flag}"));
-                first_end_of_members.get_or_insert(one.end);
+                earliest_member_expiry.get_or_insert(certificate.end);
             }
         }
     }
 
     // The members' certificates are usually made together, and one renewal covers them all.
-    if let Some(end) = first_end_of_members {
+    if let Some(end) = earliest_member_expiry {
         let (severity, when) = urgency(end, now);
         let files = Vec::from_iter(flags_by_member.iter().map(|(name, flags)| format!("{} of {name}", listed(flags))));
         let text = format!("a member's certificate {when}. Due for renewal: {}", files.join("; "));
-        findings.push(with_renewal(survey, Finding::new(severity, Cause::MemberCertificate, text)).advise(
+        findings.push(with_renewal_advice(survey, Finding::new(severity, Cause::MemberCertificate, text)).advise(
             "If the members have copies, replace every .crt file that was renewed, also those for peers: a member that \
              cannot be reached does not tell when these expire. Members load new files within seconds. Do not restart \
              one before that: it does not start with an expired certificate",
@@ -155,7 +155,7 @@ fn urgency(end: i64, now: i64) -> (Severity, String) {
     }
 }
 
-fn with_renewal(survey: &Survey, finding: Finding) -> Finding {
+fn with_renewal_advice(survey: &Survey, finding: Finding) -> Finding {
     if survey.systemd_unit() == "etcd" {
         return finding.advise("Renew it with the tool that made it, such as `kubeadm certs renew`");
     }

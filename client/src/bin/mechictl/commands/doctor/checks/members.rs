@@ -51,7 +51,7 @@ fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     }
 
     let names = Vec::from_iter(absent.iter().map(|member| survey.name(member.id)));
-    let reasons = Vec::from_iter(absent.iter().map(|member| absence(survey, member)));
+    let reasons = Vec::from_iter(absent.iter().map(|member| describe_absence(survey, member)));
     let text = format!(
         "the cluster has no quorum: it needs {needed} of its {} voters, and only {running} can be found. {}",
         voters.len(),
@@ -141,8 +141,8 @@ fn obstacle_of<'a>(survey: &'a Survey, member: &Member) -> Option<&'a Obstacle> 
     survey.failed_visit_of(member)?.obstacle()
 }
 
-/// Whether there is no evidence that a member is running. A connection from a peer is such evidence, unless the member
-/// is silent: peers keep their connections to a frozen member for a while.
+/// Whether there is no evidence that a member is running. A peer's connection to the member counts as evidence, unless
+/// our own request to the member hangs: peers keep their connections to a frozen member for a while.
 fn is_absent(survey: &Survey, member: &Member) -> bool {
     if survey.visit_of(member.id).is_some() {
         return false;
@@ -156,7 +156,7 @@ fn is_absent(survey: &Survey, member: &Member) -> bool {
 }
 
 /// A sentence that gives the evidence that a member is absent.
-fn absence(survey: &Survey, member: &Member) -> String {
+fn describe_absence(survey: &Survey, member: &Member) -> String {
     let name = survey.name(member.id);
     match survey.failed_visit_of(member).and_then(|visit| Some((visit.url(), visit.obstacle()?))) {
         Some((url, Obstacle::Refused)) => format!("{name} is down: nothing listens at {url}"),
@@ -199,7 +199,7 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
         return Some(Finding::warning(Cause::Unchecked, text).advise(advice));
     }
 
-    let finding = Finding::warning(Cause::MemberDown, absence(survey, member));
+    let finding = Finding::warning(Cause::MemberDown, describe_absence(survey, member));
     let finding = if obstacle == Some(&Obstacle::Silent) {
         finding.suggest_on(
             &machine,

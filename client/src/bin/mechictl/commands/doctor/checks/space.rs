@@ -82,7 +82,7 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     if let Some(history_bytes) = history_bytes {
         usage.push_str(&format!(", of which {} is history", bytes(history_bytes)));
     }
-    if let Some(largest) = largest_prefix(survey).filter(|_| !sees_only_part(survey)) {
+    if let Some(largest) = largest_prefix(survey).filter(|_| !is_report_partial(survey)) {
         usage.push_str(&format!(". The largest prefix is {}", describe(largest)));
     }
 
@@ -94,16 +94,15 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     } else if history_ratio > Some(HISTORY_RATIO_MAX) {
         let finding = Finding::warning(Cause::Compaction, format!("history fills half of the quota: {usage}"));
         return Some(with_auto_compaction(with_compaction(finding, fullest, ctl)));
-    } else if sees_only_part(survey) && ratio(fullest) > HISTORY_RATIO_MAX {
+    } else if is_report_partial(survey) && ratio(fullest) > HISTORY_RATIO_MAX {
         let text = format!("the need for a compaction is not checked, since this user may not read all keys: {usage}");
         return Some(Finding::warning(Cause::Unchecked, text).advise("Run the doctor as root"));
     } else {
         return None;
     };
 
-    // A compaction cannot be undone. So if running the doctor again could show whether it would help, advise that
-    // first.
-    if sees_only_part(survey) {
+    // A compaction cannot be undone. So if we could not measure the history, first advise running the doctor again.
+    if is_report_partial(survey) {
         return Some(
             finding.advise("Run the doctor as root: this user can neither see what takes the space nor free it"),
         );
@@ -171,8 +170,8 @@ fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
         .suggest("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
 }
 
-/// Whether the sizes count only the keys that this user may read.
-fn sees_only_part(survey: &Survey) -> bool {
+/// Whether the space report is incomplete, because this user may not read all keys.
+fn is_report_partial(survey: &Survey) -> bool {
     matches!(&survey.space, Some(Ok(space)) if space.is_partial)
 }
 

@@ -17,11 +17,12 @@ const PREVIEW_ROWS = 3;
 /** The last response about the cluster, and the points of the charts. */
 let cluster = { members: [], error: "waiting for the members" };
 let samples = [];
+/** `redraw` repaints the current view. `leaving` aborts its requests when the user navigates away. */
 let [redraw, leaving] = [() => {}, new AbortController()];
 
 // After this time without a response, the header warns that the figures are old.
 const OUTDATED_MS = 4000;
-let outdated;
+let outdatedTimer;
 
 async function poll() {
   for (;;) {
@@ -33,9 +34,9 @@ async function poll() {
 
     const showHealth = (...said) => document.getElementById("health").replaceChildren(pill(...said));
     showHealth(...health(fresh.refused));
-    clearTimeout(outdated);
+    clearTimeout(outdatedTimer);
     if (cluster.members.some(isUp)) {
-      outdated = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
+      outdatedTimer = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
     }
     redraw();
     await next;
@@ -45,6 +46,7 @@ async function poll() {
 const isUp = (member) => member.role !== "unreachable";
 const hasLeader = () => cluster.members.some((member) => isUp(member) && member.role !== "no leader");
 
+/** The text and tone (the CSS class for its colour) of the health badge. `refused` is the last poll's error, if any. */
 function health(refused) {
   const { members } = cluster;
   const up = members.filter(isUp);
@@ -75,6 +77,7 @@ function backup({ load, members, last_known_backup_age_seconds: seconds }) {
   return pill(texts.join("; "), isCurrent && texts.length === 1 ? "" : "warn");
 }
 
+/** Returns a cell renderer that formats a row's `field` with `text`, or shows "unknown" if the field is missing. */
 const known = (field, text) => (member) => (member[field] == null ? unknown() : text(member[field], member));
 const memberName = (member) => h("strong", { title: member.id }, member.name || member.id);
 const share = (quota, member) => (quota > 0 ? `${count((100 * member.used_bytes) / quota)} %` : unknown());
@@ -106,6 +109,7 @@ function partOfLoad() {
   return load && reporting < members.length ? `only ${reporting} of ${members.length} members` : "";
 }
 
+/** A caption that says which time window the load covers, and whether any members are missing from it. */
 const covered = (load) => load && h("small", `last ${load.window_seconds} s`, partOfLoad() && `, ${partOfLoad()}`);
 
 const MEASURES = {
@@ -117,7 +121,7 @@ const MEASURES = {
 /** For each time window that the user can choose, the field of `cluster` that holds its load. */
 const WINDOWS = { minute: "minute", "two seconds": "load" };
 
-/** A ranking of the load, with the first `width` measures. */
+/** A table of the top `length` rows of `load[list]` by the measure `sort`. It shows the first `width` measures. */
 function ranking(load, list, text, sort, length, width = 3) {
   if (!load) return note(cluster.error);
   const field = MEASURES[sort][1];
@@ -186,12 +190,15 @@ async function follow(path, query, ms, signal, draw) {
     const [fresh, hadLeader] = [await ask(path, query, signal), hasLeader()];
     if (!fresh.refused) last = { ...fresh, at: Date.now() };
     draw({ ...last, ...fresh });
+
+    // Wait until the next fetch is due, or until the cluster loses its leader.
     const due = Date.now() + (fresh.refused ? POLL_MS : ms);
     do await pause(POLL_MS / 2, signal);
     while (document.hidden || (Date.now() < due && (hasLeader() || !hadLeader)));
   }
 }
 
+/** After a failed fetch, a note with the error and the time of the figures that are still shown. */
 const staleness = ({ refused, at }) =>
   refused && (at ? note(`as at ${clock(at)}. Now: ${refused}`, "warn") : note(refused));
 
@@ -208,6 +215,7 @@ function overview(_, signal) {
     show("busiest", title("Busiest clients", covered(minute)), ranking(minute, "clients", "Client", "requests", 6, 1));
   };
   return follow("space", { prefix: "" }, SPACE_POLL_MS, signal, (total) => {
+    // Show a folder's children in its place if it has subfolders, and the children make up most of its size.
     const hasFolders = (row) => row.children.some((child) => !child.is_key);
     const opened = (row) => hasFolders(row) && (!row.others || size(row.others) < size(row) / 2);
     const rows = (total.children ?? []).flatMap((row) => (opened(row) ? row.children : [row]));
@@ -323,23 +331,28 @@ const VIEWS = {
   quotas: [quotas, "store rules"],
 };
 
+/** Switches to the view that the URL's fragment names. */
 function open() {
   const [wanted, query] = location.hash.slice(1).split("?");
   const [view, main] = [Object.hasOwn(VIEWS, wanted) ? wanted : "overview", document.querySelector("main")];
   const [run, sections] = VIEWS[view];
+
   leaving.abort();
   forgetPointer();
   [redraw, leaving] = [() => {}, new AbortController()];
+
   if (main.dataset.view !== view) main.replaceChildren(...sections.split(" ").map((id) => h("section", { id })));
   main.dataset.view = view;
   for (const link of document.querySelectorAll("header a")) link.ariaCurrent = link.hash === `#${view}` ? "page" : null;
   document.title = `${document.querySelector("header [aria-current]").textContent} · Mechi`;
+
   run(Object.fromEntries(new URLSearchParams(query)), leaving.signal)?.catch((error) => {
     if (error.name !== "AbortError") throw error;
   });
   redraw();
 }
 
+// Keyboard shortcuts.
 addEventListener("keydown", (event) => {
   if (event.target.matches("input, select") || event.ctrlKey || event.metaKey || event.altKey) return;
   const rows = [...document.querySelectorAll("td a, td button, .list a")];

@@ -29,31 +29,36 @@ export function difference(old, fresh, unfold) {
     if (unfold && text === FOLDED_FIELDS) return fold(`${text}\n`);
     return h(`${tag}.${isFolding ? "folding" : ""}`, coloured(text), "\n");
   };
+
+  // Each round handles `marked[at..end]`: one changed line, or a run of unchanged lines whose middle may be folded.
   const shown = [];
-  const kept = (from, to) => shown.push(...marked.slice(from, Math.min(to, from + LINES_MAX)).map(line));
+  const showLines = (from, to) => shown.push(...marked.slice(from, Math.min(to, from + LINES_MAX)).map(line));
   for (let at = 0, end = 1; at < marked.length && shown.length < LINES_MAX; at = end++) {
     while (end < marked.length && !isChange(marked[at]) && !isChange(marked[end])) end++;
     const [from, to] = [at && at + CONTEXT_LINES, end < marked.length ? end - CONTEXT_LINES : end];
     if (isFolding && to - from >= FOLD_LINES_MIN) {
-      kept(at, from);
+      showLines(at, from);
       shown.push(fold(`… ${to - from} unchanged lines\n`));
-      kept(to, end);
+      showLines(to, end);
     } else {
-      kept(at, end);
+      showLines(at, end);
     }
   }
+
   const rest = shown.length >= LINES_MAX && h("span.dim", `cut after ${LINES_MAX} lines`);
   return { nodes: [shown.slice(0, LINES_MAX), rest], hasHiddenChange: old !== fresh && !marked.some(isChange) };
 }
 
 /** Each line with its tag: "del", "ins", or "span" if it is unchanged. */
 function compare(old, fresh) {
+  // Skip the lines that both texts share at the start and at the end.
   const shorter = Math.min(old.length, fresh.length);
   let [head, tail] = [0, 0];
   while (head < shorter && old[head] === fresh[head]) head++;
   while (head + tail < shorter && old.at(-1 - tail) === fresh.at(-1 - tail)) tail++;
   const [a, b] = [old, fresh].map((all) => all.slice(head, all.length - tail));
-  // The length of the longest common subsequence of a[i..] and b[j..].
+
+  // `common[i][j]` is the length of the longest common subsequence of a[i..] and b[j..].
   const common = a.length * b.length <= COMPARISONS_MAX ? a.map(() => new Uint16Array(b.length)) : [];
   const length = (i, j) => common[i]?.[j] ?? 0;
   for (let i = common.length - 1; i >= 0; i--) {
@@ -61,6 +66,7 @@ function compare(old, fresh) {
       common[i][j] = a[i] === b[j] ? length(i + 1, j + 1) + 1 : Math.max(length(i + 1, j), length(i, j + 1));
     }
   }
+
   const marked = fresh.slice(0, head).map((line) => ["span", line]);
   for (let [i, j] = [0, 0]; i < a.length || j < b.length; ) {
     if (a[i] === b[j]) marked.push(["span", a[i++], j++]);

@@ -1,5 +1,5 @@
-// The browser of keys: a level or the keys that match a filter, the chosen key with its history, and the changes below
-// the prefix as they happen.
+// The key browser. It shows the contents of a folder (or the keys that match a filter), the selected key with its
+// history, and a live feed of changes.
 
 import { difference } from "./difference.js";
 import { ask, bytes, h, hex, keyRoute, name, note, pause, pill, place, reopen, route, show, title } from "./parts.js";
@@ -21,11 +21,14 @@ export async function browse(query, signal) {
   if (revealed !== key) revealed = null;
   signal.onabort = () => location.hash.startsWith("#keys") || ([feed, revealed] = [{}, null]);
   showFilter(query);
+
   const words = filter.toLowerCase().split(/\s+/);
   const matches = (change) => words.every((word) => change.name.toLowerCase().includes(word));
   // A filtered list is expensive, since it scans all keys. So reload it only if a key was deleted (version 0) or
   // created (version 1).
   const altersList = (change) => !filter || change.version <= 1;
+
+  // Each round reloads whatever is stale, and then waits for further changes.
   for (let [isListStale, isKeyStale] = [true, true]; ; ) {
     const [level, isShown] = await Promise.all([
       isListStale && ask("keys", { prefix, from, filter: hex(filter) }, signal),
@@ -34,6 +37,7 @@ export async function browse(query, signal) {
     if (level) showLevel(query, level);
     feed.next ||= level.revision ? level.revision + 1 : 0;
     showChanges();
+
     const soonest = pause(REFRESH_MS);
     const found = await ask("changes", { prefix, revision: feed.next }, signal);
     const changes = (found.changes ?? []).filter(matches);
@@ -66,6 +70,7 @@ function showFilter({ from, ...query }) {
   field.onkeydown = ({ key }) => key !== "Enter" || (document.querySelector("#found a")?.focus(), false);
 }
 
+/** The badge for a change. Version 0 is a deletion, and version 1 a creation. */
 const kind = ({ version }) => pill(...([["deleted", "bad"], ["created", "good"]][version] ?? ["updated"]));
 
 function showLevel({ prefix = "", from = "", filter = "", key }, level) {
@@ -107,6 +112,8 @@ async function showKey(query, signal) {
     show("detail", title(history.name ? name(history.name) : "Value"), note(history.refused ?? why));
     return !history.refused;
   }
+
+  // Read the selected version, and the version to compare it with.
   const { changes } = history;
   const revision = Number(query.revision ?? changes[0].revision);
   const previous = changes.find((change) => change.revision < revision)?.revision ?? 0;
@@ -115,6 +122,8 @@ async function showKey(query, signal) {
   const read = (revision) =>
     ask("value", { key, revision, until: until(revision), ...(revealed && { reveal: 1 }) }, signal);
   const [now, before] = await Promise.all([read(revision), base ? read(base) : {}]);
+
+  // The rows of the history, and the menu of revisions to compare with.
   const at = (changed) => route("keys", { ...query, ...changed });
   const row = (change) => {
     const link = { href: at({ revision: change.revision }), "data-id": change.revision };
@@ -127,6 +136,8 @@ async function showKey(query, signal) {
   const option = (value) => h("option", { value, selected: value === base }, value ? `revision ${value}` : "nothing");
   const onchange = ({ target }) => (location.hash = at({ revision, base: target.value }));
   const compare = h("label", "Compare with ", h("select", { "data-id": "base", onchange }, [0, ...others].map(option)));
+
+  // The value or its diff, with the buttons and notes around it.
   const onclick = () => {
     revealed = revealed ? null : key;
     reopen();
@@ -149,6 +160,7 @@ async function showKey(query, signal) {
   const box = { tabindex: 0, "data-id": "value", role: "region", "aria-label": "Value" };
   const hidden = isSecret && !revealed && note("this value looks secret, and is hidden");
   const follow = query.revision && h("a.good", { href: keyRoute(key) }, h("small", "Follow the newest"));
+
   show(
     "detail",
     title(name(history.name), h("small", lease), h("small", now.bytes == null ? null : bytes(now.bytes))),

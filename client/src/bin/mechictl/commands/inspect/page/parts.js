@@ -83,7 +83,7 @@ export function bar(whole, ...parts) {
   return h("div.bar", spans);
 }
 
-/** A table; each column is its title, its class, and the function that makes a row's cell. */
+/** A table; each column is `[title, CSS class, cell renderer]`. Without rows, it shows the text `empty`. */
 export function table(rows, columns, empty) {
   if (!rows.length) return note(empty);
   const head = h("tr", columns.map(([text, kind]) => h(`th.${kind}`, { scope: "col" }, text)));
@@ -91,7 +91,7 @@ export function table(rows, columns, empty) {
   return h("table", h("thead", head), h("tbody", rows.map((row) => h("tr", cells(row)))));
 }
 
-/** Shows the folders that lead to the prefix, and a field for another one. */
+/** Shows the breadcrumbs of the current prefix, and an input field for jumping to another prefix. */
 export function place(view, path = []) {
   const link = ({ name, hex }) => h("a", { href: route(view, { prefix: hex }), "data-id": hex }, name);
   const onkeydown = ({ key, target }) => {

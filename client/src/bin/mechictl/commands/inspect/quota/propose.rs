@@ -4,9 +4,10 @@
 //! and one share of history. Cleaning up after a flood of objects takes a third share, since Kubernetes rewrites each
 //! object to mark it for deletion. So two simultaneous floods take six shares, and leave a third of the free space.
 //!
-//! The server exempts writes that mark an object for deletion from a rule, up to a bound. A flood of values that pose
-//! as such writes can add one more share of live data, plus the write rate's reserve for them. With the default
-//! compaction interval this adds less than three shares, so one such flood also leaves a third of the free space.
+//! Writes that mark an object for deletion may exceed a rule by a bounded amount. A client could exploit this by
+//! disguising its values as such writes. It would gain one more share of live data, and the extra write rate reserved
+//! for deletions. With the default compaction interval, that is less than three extra shares, so a single such flood
+//! also leaves a third of the free space.
 
 use super::super::{du, wants_json, why_unanswered};
 use super::{command, existing, pattern, replace};
@@ -23,8 +24,8 @@ use mechi_text::size::rounded_bytes;
 /// The number of shares into which the free space is divided.
 const SHARES: u64 = 9;
 
-/// A rule allows one more key for every this many bytes of a share. Keys must be limited too, since a folder may exceed
-/// its limit on bytes by 1 KiB for each key.
+/// The assumed size of a key with its value: a rule allows `share_bytes / KEY_BYTES` additional keys. Keys must be
+/// limited too, since a folder may exceed its limit on bytes by 1 KiB for each key.
 const KEY_BYTES: u64 = 2_048;
 
 /// The server allows a burst of this many seconds' worth of a write rate.
