@@ -55,7 +55,7 @@ pub(crate) struct Connection {
 #[derive(Clone)]
 struct Session {
     sender: SendRequest<Body>,
-    /// Why the connection broke, once it has. hyper does not pass the reason to the requests in flight.
+    /// Why the connection broke; `None` until then. hyper does not pass the reason to the requests in flight.
     break_reason: watch::Receiver<Option<String>>,
 }
 

@@ -109,7 +109,7 @@ fn parse_unix(text: &str) -> Result<Address, Problem> {
     Ok(Address::Unix(path.to_owned()))
 }
 
-/// Parses `host:port`. The port may be left out if there is a `default_port`, and the host if there is a port.
+/// Parses `host:port`. The port defaults to `default_port`, if given. `:port` alone means localhost.
 fn parse_tcp(text: &str, default_port: Option<u16>) -> Result<Address, Problem> {
     let authority = text.trim_end_matches('/');
     if authority.contains(['/', '?', '#', '@']) {

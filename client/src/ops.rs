@@ -152,7 +152,7 @@ impl Put {
         Self(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
     }
 
-    /// Attaches the key to a lease, so that the key is deleted when the lease ends; 0 for no lease.
+    /// Attaches the key to a lease, so that the key is deleted when the lease ends. An `id` of 0 means no lease.
     pub fn lease(mut self, id: i64) -> Self {
         self.0.lease = id;
         self

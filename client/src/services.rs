@@ -14,8 +14,8 @@ use tonic::Streaming;
 
 // Leases.
 calls! {
-    /// Grants a lease of `ttl` seconds. The server may raise a TTL that is too short, see the response. With `id` 0 it
-    /// chooses the id.
+    /// Grants a lease of `ttl` seconds. The server may raise a TTL that is too short, see the response. If `id` is 0,
+    /// the server chooses the id.
     ///
     /// # Errors
     ///
@@ -26,7 +26,8 @@ calls! {
     /// Revokes a lease and deletes its keys.
     Write lease_revoke(id: i64) = lease.lease_revoke(pb::LeaseRevokeRequest { id }) -> pb::LeaseRevokeResponse;
 
-    /// Reads a lease's remaining TTL, and with `keys` its keys. The TTL of a lease that does not exist is −1.
+    /// Reads a lease's remaining TTL, and also its keys if `keys` is true. The TTL of a lease that does not exist is
+    /// −1.
     Read lease_time_to_live(id: i64, keys: bool) =
         lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }) -> pb::LeaseTimeToLiveResponse;
 
@@ -69,7 +70,7 @@ calls! {
 
 // Calls that concern a single member. Use [`Client::at`] to choose the member.
 calls! {
-    /// Reads a member's status, also without a quorum.
+    /// Reads a member's status. This works even without a quorum.
     Read status() = maintenance.status(pb::StatusRequest {}) -> pb::StatusResponse;
 
     /// Lists the active alarms.

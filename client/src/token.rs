@@ -1,6 +1,6 @@
 //! The user's token. The first call logs in, and a call whose token the server refuses logs in again.
 //!
-//! No lock is held during a login, so concurrent calls may each request a token. The last one to arrive is kept.
+//! No lock is held during a login, so concurrent calls may each request a token. The token that arrives last is kept.
 
 use crate::config::{Config, Credentials, FixedToken};
 use crate::connection::Link;

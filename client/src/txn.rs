@@ -99,7 +99,8 @@ impl From<Txn> for Op {
 
 /// A comparison of a key, or of every key of a range, with a value. [`Compare::version`] and the like create one.
 ///
-/// A missing key has version, revisions and lease 0. It has no value, so a comparison of its value never holds.
+/// For a missing key, the version, both revisions and the lease are 0. It has no value, so a comparison of its value
+/// never holds.
 ///
 /// # Examples
 ///
@@ -186,12 +187,12 @@ impl<V> Comparing<V> {
         self.finish(CompareResult::NotEqual, right)
     }
 
-    /// Holds if the key's side is greater than `right`.
+    /// Holds if the compared property is greater than `right`.
     pub fn greater(self, right: impl Into<V>) -> Compare {
         self.finish(CompareResult::Greater, right)
     }
 
-    /// Holds if the key's side is less than `right`.
+    /// Holds if the compared property is less than `right`.
     pub fn less(self, right: impl Into<V>) -> Compare {
         self.finish(CompareResult::Less, right)
     }

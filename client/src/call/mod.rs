@@ -103,7 +103,7 @@ impl Client {
         let mut retries = Retries { safety, last_error: None, token_renewals: 0 };
 
         for _ in 0..ATTEMPTS_MAX {
-            let connection = match before(deadline, pool.connection()).await {
+            let connection = match with_deadline(deadline, pool.connection()).await {
                 Some(Ok(connection)) => connection,
                 Some(Err(last)) => {
                     retries.last_error = Some(Error::Unavailable { last });
@@ -114,7 +114,7 @@ impl Client {
 
             // The call itself is not sent yet, so even a write may be retried after a failed login.
             let attaching = self.inner.tokens.attach(self.link_without_token(connection.clone()));
-            let link = match before(deadline, attaching).await {
+            let link = match with_deadline(deadline, attaching).await {
                 Some(Ok(link)) => link,
                 Some(Err(status)) => match pool.report_failure(&status, &connection) {
                     Failure::Server(error) if error.code != Code::Unavailable => return Err(Error::Server(error)),
@@ -129,7 +129,7 @@ impl Client {
             let token = link.token.clone();
             let responses_before = connection.response_count();
             let time_left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let failure = match before(deadline, send(link, time_left)).await {
+            let failure = match with_deadline(deadline, send(link, time_left)).await {
                 Some(Ok(response)) => {
                     pool.report_success(&connection);
                     return Ok(response.into_inner());
@@ -179,7 +179,7 @@ impl Client {
 }
 
 impl Safety {
-    /// Returns the call's error after an attempt that a server may have executed.
+    /// Converts the error of an attempt that a server may have executed. For a write, it becomes `OutcomeUnknown`.
     fn uncertain(self, error: Error) -> Error {
         match self {
             Self::Read => error,
@@ -270,7 +270,7 @@ impl Failure {
 }
 
 /// Waits for `future`. Returns `None` if the deadline passes first.
-async fn before<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
+async fn with_deadline<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
     match deadline {
         Some(deadline) => tokio::time::timeout_at(deadline, future).await.ok(),
         None => Some(future.await),

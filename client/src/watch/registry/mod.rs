@@ -1,8 +1,8 @@
 //! The state of a client's watches: which are registered on the server, and at which revision each continues.
 //!
 //! A server forgets a watch when its stream ends, and the client cancels a watch whose reader is too slow. In both
-//! cases the registry later creates the watch again, at the first revision that the reader has not received. It does no
-//! I/O: it takes the server's responses, fills the readers' queues, and collects the messages to send.
+//! cases the registry later creates the watch again, at the first revision that the reader has not received. The
+//! registry does no I/O: it takes the server's responses, fills the readers' queues, and collects the messages to send.
 //!
 //! Invariants:
 //!
@@ -285,7 +285,7 @@ impl Registry {
         entry.status = Status::Paused;
         entry.incomplete_revision.clear();
 
-        // The reader may have emptied the queue since it was full, and then sends no signal.
+        // The reader may have emptied the queue in the meantime. It then sends no signal, so resume at once.
         let awaits_reader = entry.queue.signal_when_drained();
         self.send_cancel(id);
         if !awaits_reader {
@@ -328,7 +328,7 @@ impl Entry {
 
     /// Delivers the complete revisions in a response. A revision that arrives in fragments waits for its last fragment.
     fn deliver_events(&mut self, mut response: pb::WatchResponse) -> Result<(), Full> {
-        // The reader gets no event twice, even from a server that repeats some.
+        // Drop events that were already delivered, in case the server repeats them.
         let received = std::mem::take(&mut response.events);
         let mut events = std::mem::take(&mut self.incomplete_revision);
         events.extend(received.into_iter().filter(|event| event_revision(event) >= self.next_revision));
