@@ -27,7 +27,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Makes a call of the server itself, which has an administrator's rights.
+    /// Creates an internal call, which the server makes on its own behalf with an administrator's rights.
     pub(crate) fn own(resource: Arc<Resource>, namespace: &str, name: &str) -> Self {
         Self {
             resource,

@@ -20,8 +20,8 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
-/// The store's key for the [`SharedKeys`]. It is outside the prefix that caches and the auditor read.
-const KEY: &str = "/mechi-control-credentials";
+/// Where the [`SharedKeys`] are stored. It is outside the prefix that caches and the auditor read.
+const STORE_KEY: &str = "/mechi-control-credentials";
 
 /// The user as which the API calls kubelets. The default roles bind it to `system:kubelet-api-admin`.
 const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
@@ -43,24 +43,27 @@ pub(super) struct SharedKeys {
 }
 
 impl SharedKeys {
-    /// Reads the store's keys, or stores new ones. Of servers that start together, the first to write wins.
+    /// Loads the secrets from the store, or generates and stores them. If several servers start together, the first
+    /// write wins.
     pub(super) async fn load_or_create(kv: &dyn Backend) -> Result<Self> {
         for _ in 0..WRITE_TRIES_MAX {
             if let Some(item) = kv.read(range_of_key()).await?.items.first() {
-                // The parser's message could quote a key.
-                return serde_json::from_slice(&item.value).map_err(|_| anyhow!("the key {KEY} holds no credentials"));
+                // Drop the parser's message, which could quote a private key.
+                return serde_json::from_slice(&item.value)
+                    .map_err(|_| anyhow!("the key {STORE_KEY} holds no credentials"));
             }
 
             let keys = Self::generate()?;
-            let txn = Txn::new().guard(Guard::Absent { key: KEY.into() }).put(KEY, serde_json::to_vec(&keys)?);
+            let txn =
+                Txn::new().guard(Guard::Absent { key: STORE_KEY.into() }).put(STORE_KEY, serde_json::to_vec(&keys)?);
             if let Outcome::Committed(_) = kv.write(&txn).await? {
                 return Ok(keys);
             }
         }
-        bail!("another program keeps deleting the key {KEY}")
+        bail!("another program keeps deleting the key {STORE_KEY}")
     }
 
-    /// Whether the store is known to hold other keys, or none. A store that does not answer proves neither.
+    /// Whether the stored secrets have been replaced or deleted. Returns false if the store does not answer.
     pub(super) async fn are_replaced(&self, kv: &dyn Backend) -> bool {
         let Ok(page) = kv.read(range_of_key()).await else { return false };
 
@@ -82,7 +85,8 @@ impl SharedKeys {
         Ok(KeyPair::from_pem(&self.ca_key)?)
     }
 
-    /// Issues a certificate for an address, and for the Service `kubernetes`, which has the address `service`.
+    /// Issues the API's serving certificate. It is valid for the listener's `address`, and for `service`, the IP
+    /// address of the Service `kubernetes`.
     pub(super) fn issue(&self, address: SocketAddr, service: Ipv4Addr) -> Result<Credentials> {
         let addresses = BTreeSet::from([reachable(address).ip(), Ipv4Addr::LOCALHOST.into(), service.into()]);
         let names = addresses.iter().map(ToString::to_string).chain(SERVER_NAMES.map(str::to_owned));
@@ -92,7 +96,7 @@ impl SharedKeys {
         Ok(Credentials { presented, clients: Roots::default(), address: Some(address), authority })
     }
 
-    /// Issues the certificate that kubelets are shown.
+    /// Issues the client certificate that the API presents to kubelets.
     pub(super) fn kubelet_client(&self) -> Result<Arc<SingleCertAndKey>> {
         self.own_certificate(KUBELET_CLIENT, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth)
     }
@@ -116,7 +120,7 @@ impl SharedKeys {
 }
 
 fn range_of_key() -> Range {
-    Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 }
+    Range { key: STORE_KEY.into(), end: format!("{STORE_KEY}\0").into(), limit: 1, revision: 0 }
 }
 
 /// Reads a chain and its key from PEM texts.
@@ -128,7 +132,8 @@ fn parse_chain_and_key(chain: &[u8], key: &[u8]) -> Result<Arc<SingleCertAndKey>
     Ok(Arc::new(presented.into()))
 }
 
-/// Describes the shared CA. Its name must never change: new certificates name the stored CA as their issuer by it.
+/// Describes the shared CA. Its name must never change, or the issuer in new certificates would no longer match the
+/// stored CA.
 fn ca_parameters() -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name.push(DnType::CommonName, "mechi-control CA");
@@ -145,11 +150,12 @@ fn reachable(mut address: SocketAddr) -> SocketAddr {
     address
 }
 
-/// The API's side of TLS: from files, or from [`ApiServer::credentials`](super::ApiServer::credentials).
+/// The API server's TLS certificates, read from files or issued by
+/// [`ApiServer::credentials`](super::ApiServer::credentials).
 #[derive(Clone)]
 pub struct Credentials {
     pub(super) presented: Arc<SingleCertAndKey>,
-    /// The CAs of client certificates, beside the shared one.
+    /// The CAs trusted for client certificates, in addition to the shared CA.
     pub(super) clients: Roots,
     /// The address for which the certificate was issued.
     pub(super) address: Option<SocketAddr>,

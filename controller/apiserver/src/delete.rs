@@ -12,7 +12,7 @@ use mechi_model::rules::write::unchanged;
 use serde_json::{Value, json};
 
 impl ApiServer {
-    /// Deletes an object under `DeleteOptions`, and returns the body of the response.
+    /// Deletes an object according to the request's `DeleteOptions`, and returns the body of the response.
     ///
     /// The body is the object itself if it remains as terminating, or if it is a Pod, a Service or a ServiceAccount.
     /// Otherwise the body is a `Status`.

@@ -124,11 +124,11 @@ pub struct Options {
     pub has_controllers: bool,
     /// Whether a new pod needs its ServiceAccount, and gets a volume with its token. With controllers it always does.
     pub admits_service_accounts: bool,
-    /// Whether other processes share the store, or later ones will. Its clock then cannot be moved.
+    /// Whether other processes share the store, or later ones will. If so, tests cannot advance the server's clock.
     pub is_durable: bool,
-    /// A connection without a request for so long is closed.
+    /// How long a connection may stay without a request before it is closed.
     pub idle_timeout: Duration,
-    /// Takes the orders for simulated nodes to die.
+    /// The channel on which the server asks for outages of simulated nodes.
     #[doc(hidden)]
     pub nodes: Option<mpsc::Sender<Outage>>,
     #[doc(hidden)]
@@ -153,7 +153,7 @@ impl Default for Options {
     }
 }
 
-/// Serves Kubernetes' API. It keeps no object in memory, so any number of them can serve one store.
+/// Serves Kubernetes' API. It keeps no object in memory, so any number of servers can share one store.
 pub struct ApiServer {
     kv: Arc<dyn Backend>,
 
@@ -188,16 +188,16 @@ pub struct ApiServer {
     /// The lease of new events, and when it was requested.
     event_lease: tokio::sync::Mutex<Option<(LeaseId, Instant)>>,
 
-    /// Held by the listener that does the chores.
+    /// Held by the one listener that runs the periodic tasks in the module `chores`.
     chores: tokio::sync::Mutex<()>,
-    /// Whether the store has failed a write of a node or a Lease since the chores last asked.
+    /// Set when the write of a Node or a Lease fails in the store. The periodic presence check reads and clears it.
     has_refused_heartbeat: AtomicBool,
     /// The background tasks, which end when the server is dropped.
     _tasks: JoinSet<()>,
 }
 
 impl ApiServer {
-    /// Makes a server, and creates the objects that every cluster has unless they exist.
+    /// Creates a server, and any missing built-in objects, such as the default namespaces and roles.
     ///
     /// # Errors
     ///
@@ -228,7 +228,8 @@ impl ApiServer {
         let client_roots = Roots([credentials.clients.0, self.roots.0.clone()].concat());
         let tls = listener::tls(credentials.presented, client_roots);
 
-        // The published bundle needs both CAs: pods verify this server, and kubelets its client certificate.
+        // The published bundle needs both CAs: one for pods to verify this server, and one for kubelets to verify its
+        // client certificate.
         let mut trusted = credentials.authority;
         if trusted != self.authority() {
             trusted.push_str(self.authority());
@@ -237,8 +238,8 @@ impl ApiServer {
         tokio::join!(self.do_chores(address, &trusted), listener::serve(self.clone(), socket, tls));
     }
 
-    /// Whether the store answers without the credentials that this server started with, as one on an empty data
-    /// directory does. The server should then be stopped.
+    /// Whether the store no longer contains the credentials that this server started with, for example because the
+    /// store restarted on an empty data directory. The server should then be stopped.
     pub async fn has_lost_its_store(&self) -> bool {
         self.shared_keys.are_replaced(&*self.kv).await
     }
@@ -314,7 +315,8 @@ impl ApiServer {
     async fn ensure(&self, resource: &str, namespace: &str, name: &str, object: Value) -> status::Result<()> {
         let call = Call::own(resources::named(resource), namespace, name);
 
-        // A creation calls webhooks, and one that is down must not keep the server from starting again.
+        // Check first instead of just trying to create the object. A creation calls webhooks, and a webhook that is
+        // down must not keep the server from restarting.
         if self.read_key(&call.key(), 0).await?.is_some() {
             return Ok(());
         }
@@ -335,7 +337,7 @@ impl ApiServer {
         Ok(self.kubelet_tls.get_or_init(|| Arc::new(tls)).clone())
     }
 
-    /// Orders a simulated node to die, for good unless there is a `duration`.
+    /// Takes a simulated node down for `duration`, or permanently if that is `None`.
     fn kill_node(&self, name: &str, duration: Option<Duration>) {
         let outage = Outage { node: name.to_owned(), duration };
         let is_sent = self.nodes.as_ref().is_some_and(|nodes| nodes.try_send(outage).is_ok());

@@ -23,7 +23,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
-/// Configures TLS. A client may show a certificate of one of the CAs `clients`.
+/// Configures TLS. Client certificates are optional, and are verified against the CAs in `clients`.
 pub(crate) fn tls(presented: Arc<SingleCertAndKey>, clients: Roots) -> TlsAcceptor {
     let verifier = Verifier::new(Arc::new(clients.clone())).naming(&clients).optional();
     let mut config =
@@ -67,7 +67,8 @@ async fn serve_connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAccept
         }
         Err(_) => return,
     };
-    let certified = stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
+    let certificate_user =
+        stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
 
     let peer = Arc::new(Peer::default());
     let restart = api.faults.restart_of(peer.clone());
@@ -78,10 +79,10 @@ async fn serve_connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAccept
         request.extensions_mut().insert(Tunnels(tunnel_tx.clone()));
 
         let api = api.clone();
-        let certified = certified.clone();
+        let certificate_user = certificate_user.clone();
         let busy = activity.begin();
         async move {
-            let response = route::answer(&api, request.map(Body::new), certified).await;
+            let response = route::answer(&api, request.map(Body::new), certificate_user).await;
             Ok::<_, Infallible>(response.map(|body| busy_while_streaming(body, busy)))
         }
     });
@@ -97,7 +98,7 @@ async fn serve_connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAccept
         }
         () = activity.idle(api.idle_timeout) => {
             serving.as_mut().graceful_shutdown();
-            // The connection is dropped whether or not the client takes part.
+            // The connection is dropped even if the client does not complete the shutdown in time.
             let _ = tokio::time::timeout(CLOSE_MAX, serving).await;
         }
         () = restart => {}

@@ -25,12 +25,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use tokio::time::timeout;
 
-/// Answers a request. `certified` is the user that the connection's client certificate names.
-pub(super) async fn answer(api: &Arc<ApiServer>, request: Request, certified: Option<User>) -> Response {
+/// Answers a request. `certificate_user` is the user that the connection's client certificate names.
+pub(super) async fn answer(api: &Arc<ApiServer>, request: Request, certificate_user: Option<User>) -> Response {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
 
-    let response = match timeout(REQUEST_MAX, route(api, request, certified)).await {
+    let response = match timeout(REQUEST_MAX, route(api, request, certificate_user)).await {
         Ok(routed) => routed.unwrap_or_else(failure),
         Err(_) => failure(Status::new(504, "Timeout", format!("the request did not complete within {REQUEST_MAX:?}"))),
     };
@@ -40,7 +40,7 @@ pub(super) async fn answer(api: &Arc<ApiServer>, request: Request, certified: Op
     response
 }
 
-async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) -> Result<Response> {
+async fn route(api: &Arc<ApiServer>, request: Request, certificate_user: Option<User>) -> Result<Response> {
     let (mut head, body) = request.into_parts();
     let uri = head.uri.clone();
     let segments = decode_path(uri.path());
@@ -52,7 +52,7 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
         _ => {}
     }
 
-    let user = api.authenticate(&head.headers, certified).await?;
+    let user = api.authenticate(&head.headers, certificate_user).await?;
     let Ok(_permit) = api.requests.try_acquire() else {
         let status = Status::new(429, "TooManyRequests", format!("{REQUESTS_MAX} requests are in progress already"));
         return Ok(([("retry-after", "1")], failure(status)).into_response());
@@ -97,7 +97,7 @@ async fn route(api: &Arc<ApiServer>, request: Request, certified: Option<User>) 
     Ok(response)
 }
 
-/// What the method and the path of a request name.
+/// The resource and verb of a request, parsed from its method and path.
 pub(super) struct Target<'a> {
     /// The version of the resource's group. It is empty if the path names no resource.
     pub(super) version: &'a str,
@@ -187,7 +187,7 @@ pub(super) async fn read_body(body: Body) -> Result<Bytes> {
     read.map_err(|why| Status::too_large(format!("the body may have {BODY_BYTES_MAX} bytes at most: {why}")))
 }
 
-/// Tells whether the store answers. Clients without credentials ask, so the response gives no reason.
+/// Tells whether the store answers. This endpoint needs no credentials, so a failure does not reveal its reason.
 async fn readiness(api: &ApiServer) -> Response {
     match timeout(READY_WAIT_MAX, api.revision()).await {
         Ok(Ok(_)) => "ok".into_response(),

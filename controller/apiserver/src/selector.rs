@@ -23,8 +23,8 @@ static REQUIREMENT: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(pattern).expect("the pattern is valid")
 });
 
-/// Selectable fields of built-in kinds that decoding never fills with a default. An object can match a value in such a
-/// field only if its stored JSON contains that value.
+/// The selectable fields that have no default value, in any built-in kind. An object can match a value in such a field
+/// only if its stored JSON contains that value.
 const FIELDS_WITHOUT_DEFAULT: [&str; 3] = ["spec.nodeName", "involvedObject.name", "involvedObject.uid"];
 
 /// Selects objects.

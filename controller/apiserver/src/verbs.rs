@@ -138,7 +138,7 @@ fn decode(media_type: &str, body: &[u8]) -> Result<Value> {
     decoded.map_err(|why| Status::bad_request(format!("the body cannot be decoded: {why}")))
 }
 
-/// Reads the `DeleteOptions` from the body, and fills their gaps from the query.
+/// Reads the `DeleteOptions` from the body, and takes any missing options from the query.
 fn delete_options(call: &mut Call, media_type: &str, body: &[u8]) -> Result<Value> {
     let mut options = if body.is_empty() { json!({}) } else { decode(media_type, body)? };
 

@@ -1,7 +1,7 @@
 //! Watches: a task turns the store's changes into events, one line of JSON each.
 //!
-//! The task waits for a slow client, and no other request waits for the task. If the client falls behind the
-//! compaction, it gets the error 410 and lists again.
+//! The task waits for a slow client, and no other request waits for the task. If the client's next revision is
+//! compacted meanwhile, it gets the error 410 and lists again.
 
 use super::ApiServer;
 use super::call::Call;
@@ -27,7 +27,7 @@ struct Watch {
     call: Call,
     form: Form,
     selector: Selector,
-    /// Leads to the body of the response.
+    /// Sends lines of JSON to the response body.
     lines: mpsc::Sender<String>,
 }
 
@@ -67,7 +67,7 @@ pub(crate) async fn start(api: &Arc<ApiServer>, call: Call, form: Form) -> Resul
                 }
             }
             () = watch.lines.closed() => {}
-            () = watch.redefined() => {}
+            () = watch.wait_for_crd_change() => {}
             () = sleep(Duration::from_secs(timeout_seconds)) => {}
         }
         drop(permit);
@@ -111,7 +111,7 @@ impl Watch {
         }
     }
 
-    /// Sends every selected object that exists at a revision as added.
+    /// Sends an `ADDED` event for every selected object that exists at `revision`.
     async fn send_initial_events(&self, revision: Revision) -> Result<()> {
         let mut from = None;
         loop {
@@ -134,7 +134,8 @@ impl Watch {
 
     /// Sends the events of one revision. An injected fault may then end the watch, with or without an error.
     ///
-    /// The events are sent in one piece: a client whose watch ended between them would resume behind all of them.
+    /// The events are sent in one piece. Otherwise a watch could end between them, and its client would resume after
+    /// this revision and miss the rest.
     async fn deliver(&self, changes: &[WatchEvent]) -> Result<ControlFlow<()>> {
         let mut lines = String::new();
         let mut injected_end = None;
@@ -158,7 +159,8 @@ impl Watch {
         }
     }
 
-    /// Returns the event for a change, if any. An object that enters or leaves the selection is added or deleted.
+    /// Returns the event for a change, if any. An object that starts to match the selector is reported as `ADDED`, and
+    /// one that stops matching as `DELETED`.
     async fn event(&self, change: &WatchEvent) -> Result<Option<Event>> {
         if !self.selector.may_match_key(change.key()) {
             return Ok(None);
@@ -203,7 +205,7 @@ impl Watch {
     }
 
     /// Waits until the CRD of the watched resource has changed, or is gone. For a built-in resource, it waits for ever.
-    async fn redefined(&self) {
+    async fn wait_for_crd_change(&self) {
         let Some(watched) = &self.call.resource.custom else { return std::future::pending().await };
 
         loop {

@@ -55,7 +55,7 @@ impl ApiServer {
 
     async fn cluster_roles(&self) -> Result<ClusterRoles> {
         let items = self.read_prefix(&rbac::resource("clusterroles").prefix("")).await.map_err(undecided)?;
-        Ok(ClusterRoles { parsed: vec![OnceCell::new(); items.len()], items, steps: Cell::new(0) })
+        Ok(ClusterRoles { parsed: vec![OnceCell::new(); items.len()], items, search_count: Cell::new(0) })
     }
 }
 
@@ -64,7 +64,7 @@ struct ClusterRoles {
     items: Vec<KeyValue>,
     parsed: Vec<OnceCell<Result<Value>>>,
     /// The number of text searches so far, counting one per searched role. [`AGGREGATION_STEPS_MAX`] bounds it.
-    steps: Cell<usize>,
+    search_count: Cell<usize>,
 }
 
 impl ClusterRoles {
@@ -145,8 +145,8 @@ impl ClusterRoles {
     /// Returns the indexes of the roles whose stored JSON contains all the given strings. Fails once the aggregation
     /// has searched too many roles.
     fn mentioning(&self, prefilter: &Prefilter) -> Result<Vec<usize>> {
-        self.steps.set(self.steps.get() + self.items.len());
-        if self.steps.get() > AGGREGATION_STEPS_MAX {
+        self.search_count.set(self.search_count.get() + self.items.len());
+        if self.search_count.get() > AGGREGATION_STEPS_MAX {
             let why = format!("the aggregation compares selectors with roles more than {AGGREGATION_STEPS_MAX} times");
             return Err(Status::internal(why));
         }

@@ -1,4 +1,4 @@
-//! Keeps a user from granting permissions that it does not have, through a role or through a binding.
+//! Prevents privilege escalation: users may not write a role or a binding that grants permissions they lack.
 
 use super::MASTERS;
 use super::rbac::{access_of, bound_resource};

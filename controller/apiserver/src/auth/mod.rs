@@ -128,11 +128,11 @@ fn service_account(user: &str) -> Option<(&str, &str)> {
 }
 
 impl ApiServer {
-    /// Finds the user of a request. `certified` is the user of the connection's client certificate, and takes
+    /// Finds the user of a request. `certificate_user` is the user of the connection's client certificate, and takes
     /// precedence over a token.
-    pub(crate) async fn authenticate(&self, headers: &HeaderMap, certified: Option<User>) -> Result<User> {
+    pub(crate) async fn authenticate(&self, headers: &HeaderMap, certificate_user: Option<User>) -> Result<User> {
         let unauthorized = || Status::new(401, "Unauthorized", "Unauthorized");
-        let user = match (certified, bearer_token(headers)) {
+        let user = match (certificate_user, bearer_token(headers)) {
             (Some(user), _) => user,
             (None, Some(token)) => match self.verify(token, &[]).await? {
                 Verdict::Valid { user, .. } => user,

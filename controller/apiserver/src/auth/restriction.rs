@@ -21,8 +21,8 @@ const KUBELET_LABELS: &str = "kubernetes.io/hostname kubernetes.io/arch kubernet
 
 const KUBELET_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// The parts of a claim that a kubelet writes while it resizes the volume.
-const RESIZING: [&str; 4] =
+/// The fields of a PersistentVolumeClaim that a kubelet writes while it resizes the volume.
+const RESIZE_FIELDS: [&str; 4] =
     ["status.capacity", "status.conditions", "status.allocatedResources", "status.allocatedResourceStatuses"];
 
 impl ApiServer {
@@ -47,7 +47,7 @@ impl ApiServer {
                 Some("can only write ResourceSlices with spec.nodeName set to itself".to_owned())
             }
             "PersistentVolumeClaim" if without_resizing(new) != without_resizing(old) => {
-                Some(format!("is not allowed to update fields other than {}", RESIZING.join(", ")))
+                Some(format!("is not allowed to update fields other than {}", RESIZE_FIELDS.join(", ")))
             }
             "Event" if !is_own_event(node, new, old) => Some("can only write its own events".to_owned()),
             "CertificateSigningRequest" if old.is_null() => check_signing_request(&call.user.name, new),
@@ -191,10 +191,10 @@ fn check_unchanged(new: &Value, old: &Value, paths: &[&str]) -> Option<String> {
     Some(format!("is not allowed to modify {changed}"))
 }
 
-/// Returns a claim without the fields that a kubelet's write may change.
+/// Returns a PersistentVolumeClaim without the fields that a kubelet's write may change.
 fn without_resizing(claim: &Value) -> Value {
     let mut rest = claim.clone();
-    for path in RESIZING.into_iter().chain(["metadata.managedFields", "metadata.resourceVersion"]) {
+    for path in RESIZE_FIELDS.into_iter().chain(["metadata.managedFields", "metadata.resourceVersion"]) {
         rest.set(path, Value::Null);
     }
     rest

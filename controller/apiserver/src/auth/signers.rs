@@ -37,7 +37,7 @@ impl ApiServer {
                 }
             }
             "status" if new["status"] != old["status"] => {
-                check_verdicts(call, new, old)?;
+                check_approval_unchanged(call, new, old)?;
                 self.authorize_for_signer(call, "sign", signer).await?;
             }
             _ => {}
@@ -106,7 +106,7 @@ fn prepare_new_request(call: &Call, new: &mut Value) -> Result<()> {
 }
 
 /// Keeps a signer from approving or denying through the subresource `status`.
-fn check_verdicts(call: &Call, new: &Value, old: &Value) -> Result<()> {
+fn check_approval_unchanged(call: &Call, new: &Value, old: &Value) -> Result<()> {
     for verdict in ["Approved", "Denied"] {
         let new_conditions = conditions_of_type(new, verdict);
         let old_conditions = conditions_of_type(old, verdict);

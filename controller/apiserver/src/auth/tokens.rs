@@ -56,7 +56,7 @@ impl Verdict {
 }
 
 impl ApiServer {
-    /// A token that does not expire, and may do everything.
+    /// Issues a token that never expires and grants all permissions.
     pub fn administrator_token(&self, name: &str) -> String {
         self.sign(&json!({"sub": name, "groups": [MASTERS]}))
     }
@@ -203,7 +203,7 @@ impl ApiServer {
     }
 }
 
-/// Returns the wanted audiences that a token claims.
+/// Returns the audiences that are both wanted by the caller and listed in the token.
 fn common_audiences(claimed: &[&str], wanted: &[&str]) -> Vec<String> {
     let claimed: HashSet<&str> = claimed.iter().copied().collect();
     wanted.iter().copied().filter(|audience| claimed.contains(*audience)).map(str::to_owned).collect()

@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 /// The keyword of a schema's rules.
 pub(super) const KEYWORD: &str = "x-kubernetes-validations";
 
-/// How to make a rule cheaper.
+/// The advice in errors about rules that are too expensive.
 pub(super) const ADVICE: &str = "try simplifying the rule, or adding maxItems, maxProperties, and maxLength where \
                                  arrays, maps, and strings are declared";
 
@@ -296,10 +296,12 @@ pub(super) fn validate(place: &Place<'_>, errors: &mut Vec<FieldError>, budget: 
         let variables = [("self", self_type.clone()), ("oldSelf", old_type)];
 
         // The rule is charged once per value, and the message expression only once.
-        for (field, wanted_type, runs) in [("rule", "bool", value_count), ("messageExpression", "string", 1)] {
+        for (field, wanted_type, evaluation_count) in
+            [("rule", "bool", value_count), ("messageExpression", "string", 1)]
+        {
             let Some(text) = rule.rule[field].as_str() else { continue };
 
-            let analysis = analyze(text, &variables, schema_bytes, runs, budget);
+            let analysis = analyze(text, &variables, schema_bytes, evaluation_count, budget);
             match rule.validate_expression(field, wanted_type, analysis) {
                 Ok(cost) => total_cost = total_cost.saturating_add(cost),
                 Err(error) => errors.push(error),
@@ -323,7 +325,7 @@ fn analyze(
     text: &str,
     variables: &[(&str, Type<'_>)],
     schema_bytes: usize,
-    runs: u64,
+    evaluation_count: u64,
     budget: &mut Budget,
 ) -> Result<Analysis, String> {
     let program = cel::compile(text, budget)?;
@@ -332,7 +334,7 @@ fn analyze(
 
     Ok(Analysis {
         result_type: result_type.name,
-        cost: cost.saturating_mul(runs),
+        cost: cost.saturating_mul(evaluation_count),
         is_transition: program.is_transition,
     })
 }

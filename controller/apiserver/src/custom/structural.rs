@@ -119,7 +119,7 @@ impl Check<'_> {
         self.root_fields(schema, &Path::Field(path, "properties"));
     }
 
-    /// Checks what the root says about the fields that every object has.
+    /// Checks the root's schemas for `apiVersion`, `kind` and `metadata`.
     fn root_fields(&mut self, schema: &Value, properties: &Path<'_>) {
         let metadata = schema.at("properties.metadata");
         // With an empty path, `entries` reads the value itself instead of one of its fields.
@@ -327,7 +327,7 @@ impl Check<'_> {
         }
     }
 
-    /// Checks that a key of a list's items is a scalar that every item has.
+    /// Checks a field named in `x-kubernetes-list-map-keys`: it must be a scalar, and present in every item.
     fn key_field(&mut self, field: &Value, path: &Path<'_>, is_required: bool) {
         let because = "this property is in x-kubernetes-list-map-keys, so it";
         if matches!(field.text("type"), "array" | "object") {

@@ -150,8 +150,8 @@ fn walk_items(
 
 /// Checks one value, but not the values nested in it.
 ///
-/// Most violations are reported as `<path> in body <text>`. Helpers such as `check_text` return only the text for
-/// these, and push errors of any other form to `errors` directly.
+/// Most violations are reported as `<path> in body <text>`. For such violations, helpers like `check_text` return just
+/// the `<text>`. They push all other errors to `errors` directly.
 ///
 /// # Errors
 ///

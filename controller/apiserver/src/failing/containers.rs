@@ -140,8 +140,8 @@ impl Container<'_> {
 
         let name = self.name();
         let probe = self.failed_probe(&["Readiness", "Startup", "Liveness"])?;
-        let next = format!("compare the probe with the log: kubectl logs OBJECT -c {name}");
-        Some(Problem::new(format!("container {name} is not ready: {}", shown(probe)), &next))
+        let advice = format!("compare the probe with the log: kubectl logs OBJECT -c {name}");
+        Some(Problem::new(format!("container {name} is not ready: {}", shown(probe)), &advice))
     }
 
     fn crash_problem(&self) -> Problem {
@@ -152,16 +152,16 @@ impl Container<'_> {
         let restarts = self.status.int("restartCount");
         let reason = format!("{}, {restarts} restarts: container {name} {}", shown(state), self.describe_termination());
 
-        // A waiting container counts as previous too: the kubelet returns its last log with or without that flag.
+        // Also ask for the previous log of a waiting container. The kubelet returns the same log either way.
         let is_previous = !self.status.has("state.terminated");
-        let next = if termination["reason"] == "OOMKilled" {
+        let advice = if termination["reason"] == "OOMKilled" {
             format!("give container {name} more memory (resources.limits.memory), or make it use less")
         } else {
             format!("kubectl logs OBJECT -c {name}{}", if is_previous { " --previous" } else { "" })
         };
 
         let log = Log { container: name.to_owned(), is_previous };
-        Problem { log: Some(log), ..Problem::new(reason, &next) }
+        Problem { log: Some(log), ..Problem::new(reason, &advice) }
     }
 
     fn describe_termination(&self) -> String {

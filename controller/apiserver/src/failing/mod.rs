@@ -27,14 +27,14 @@ struct Problem {
     /// When the problem began. Null means that it has existed since the object's creation.
     since: Value,
     /// Advice on what the user should do next. The placeholder `OBJECT` is replaced by the object's name for kubectl.
-    next: String,
+    advice: String,
     log: Option<containers::Log>,
 }
 
 impl Problem {
     /// Makes a problem that has lasted since the object's creation.
-    fn new(reason: String, next: &str) -> Self {
-        Self { reason, since: Value::Null, next: next.to_owned(), log: None }
+    fn new(reason: String, advice: &str) -> Self {
+        Self { reason, since: Value::Null, advice: advice.to_owned(), log: None }
     }
 
     fn since(self, timestamp: &Value) -> Self {
@@ -142,7 +142,7 @@ fn item(resource: &Resource, object: &Value, problem: &Problem) -> Value {
         "reason": problem.reason,
         "since": since,
         "seconds": seconds_since(since),
-        "next": problem.next.replace("OBJECT", &for_kubectl),
+        "next": problem.advice.replace("OBJECT", &for_kubectl),
     })
 }
 
@@ -155,8 +155,8 @@ impl Evidence<'_> {
         let kind = resource.builtin_kind();
         let has_no_status = !object.has("status.observedGeneration") && !object.has("status.conditions");
         if has_no_status && self.lacks_controller(kind) {
-            let next = "write its status from the test, or use a Deployment";
-            return Some(Problem::new(format!("no controller for a {kind} runs here"), next));
+            let advice = "write its status from the test, or use a Deployment";
+            return Some(Problem::new(format!("no controller for a {kind} runs here"), advice));
         }
 
         let warnings = self.warnings.get(object.text("metadata.uid")).map_or(&[][..], Vec::as_slice);
@@ -191,7 +191,7 @@ impl Evidence<'_> {
     /// Explains why a terminating object has not been removed yet.
     fn terminating(&self, object: &Value) -> Problem {
         let finalizers = object.texts(FINALIZERS);
-        let (why, next) = if self.has_controllers && finalizers.contains(&"kubernetes.io/pvc-protection") {
+        let (why, advice) = if self.has_controllers && finalizers.contains(&"kubernetes.io/pvc-protection") {
             ("a pod still uses it".to_owned(), "it goes once no pod uses it; see Used By: kubectl describe OBJECT")
         } else if self.has_controllers && finalizers.contains(&"kubernetes.io/pv-protection") {
             let claim = object.at("spec.claimRef");
@@ -209,7 +209,7 @@ impl Evidence<'_> {
             (remaining_content(object), DESCRIBE)
         };
 
-        Problem::new(format!("Terminating: {why}"), next).since(object.at("metadata.deletionTimestamp"))
+        Problem::new(format!("Terminating: {why}"), advice).since(object.at("metadata.deletionTimestamp"))
     }
 
     fn advice_for_unstopped_pod(&self, node: &str) -> &'static str {
@@ -251,13 +251,13 @@ fn remaining_content(namespace: &Value) -> String {
 }
 
 /// Makes a problem that a condition explains, and that has lasted since the condition's last transition.
-fn of_condition(state: &str, condition: &Value, next: &str) -> Problem {
+fn of_condition(state: &str, condition: &Value, advice: &str) -> Problem {
     let reason = match (condition.text("message"), condition.text("reason")) {
         ("", "") => state.to_owned(),
         ("", reason) => format!("{state}: {reason}"),
         (message, _) => format!("{state}: {message}"),
     };
-    Problem::new(reason, next).since(&condition["lastTransitionTime"])
+    Problem::new(reason, advice).since(&condition["lastTransitionTime"])
 }
 
 /// Advice for an unschedulable pod, keyed by a substring of the scheduler's message. The first matching row wins.
@@ -291,26 +291,26 @@ fn pod_by_phase(pod: &Value) -> Option<Problem> {
 
 fn failed_pod(pod: &Value, state: &str) -> Problem {
     let controller = pod.items("metadata.ownerReferences").iter().find(|owner| owner.is("controller"));
-    let next = if controller.is_some_and(|controller| controller["kind"] == "Job") {
+    let advice = if controller.is_some_and(|controller| controller["kind"] == "Job") {
         "find the cause, then correct its Job: kubectl logs OBJECT"
     } else {
         "kubectl delete OBJECT"
     };
-    Problem::new(format!("{state}: {}", pod.text("status.message")), next)
+    Problem::new(format!("{state}: {}", pod.text("status.message")), advice)
 }
 
 fn unscheduled_pod(pod: &Value) -> Problem {
     let scheduled = pod.condition("PodScheduled");
     if scheduled.is_null() {
         let reason = format!("Pending: the scheduler {} has not looked at it", pod.text("spec.schedulerName"));
-        let next = "if that stays so, start that scheduler or correct spec.schedulerName";
-        return Problem::new(reason, next).since(&pod.condition("Ready")["lastTransitionTime"]);
+        let advice = "if that stays so, start that scheduler or correct spec.schedulerName";
+        return Problem::new(reason, advice).since(&pod.condition("Ready")["lastTransitionTime"]);
     }
 
     let message = scheduled.text("message");
-    let (_, next) =
+    let (_, advice) =
         UNSCHEDULABLE_ADVICE.into_iter().find(|(part, _)| message.contains(*part)).expect("the last row fits all");
-    of_condition("Pending", scheduled, next)
+    of_condition("Pending", scheduled, advice)
 }
 
 fn unready_pod(pod: &Value, state: &str) -> Problem {
@@ -325,17 +325,17 @@ fn unready_pod(pod: &Value, state: &str) -> Problem {
 
 /// Judges a custom resource by the conventions for its status.
 fn custom(object: &Value) -> Option<Problem> {
-    const NEXT: &str = "read the log of its controller";
+    const ADVICE: &str = "read the log of its controller";
 
     let generation = object.int("metadata.generation");
     if object.at("status.observedGeneration").as_i64().is_some_and(|observed| observed < generation) {
-        return Some(Problem::new(format!("its controller has not observed generation {generation}"), NEXT));
+        return Some(Problem::new(format!("its controller has not observed generation {generation}"), ADVICE));
     }
 
     for name in ["Ready", "Available"] {
         let condition = object.condition(name);
         if condition.get("status").is_some_and(|status| status != "True") {
-            return Some(of_condition(&format!("Not{name}"), condition, NEXT));
+            return Some(of_condition(&format!("Not{name}"), condition, ADVICE));
         }
     }
     None

@@ -95,19 +95,19 @@ pub(super) fn stateful_or_daemon_set(set: &Value, warnings: &[&Value]) -> Option
 
     let is_ordered = set.text("spec.podManagementPolicy") == "OrderedReady";
     let is_rollout_stuck = is_ordered && available < current && outdated > 0;
-    let next = if is_rollout_stuck {
+    let advice = if is_rollout_stuck {
         "see its pods in this list; it replaces no pod while one is not ready, so delete one whose template was wrong"
     } else {
         SEE_PODS
     };
-    Some(Problem::new(state, next))
+    Some(Problem::new(state, advice))
 }
 
 pub(super) fn job(job: &Value, warnings: &[&Value]) -> Option<Problem> {
     for failure in ["Failed", "FailureTarget"] {
         if holds(job, failure) {
-            let next = "see its pods in this list if any are left, or: kubectl describe OBJECT";
-            return Some(of_condition("Failed", job.condition(failure), next));
+            let advice = "see its pods in this list if any are left, or: kubectl describe OBJECT";
+            return Some(of_condition("Failed", job.condition(failure), advice));
         }
     }
     if holds(job, "Complete") || holds(job, "SuccessCriteriaMet") || job.is("spec.suspend") {
@@ -147,7 +147,7 @@ pub(super) fn claim(claim: &Value, classes: &[Value], warnings: &[&Value]) -> Op
     let class = classes.iter().find(|class| class.name() == class_name);
     let has_node = claim.at("metadata.annotations").get("volume.kubernetes.io/selected-node").is_some();
 
-    let (state, next) = match (claim.text("status.phase"), class) {
+    let (state, advice) = match (claim.text("status.phase"), class) {
         ("Bound", _) => return None,
         ("Lost", _) => (format!("Lost: its volume {volume} is gone"), DESCRIBE),
         _ if !volume.is_empty() => (format!("Pending: it is not bound to its volume {volume}"), "kubectl get pv"),
@@ -160,13 +160,13 @@ pub(super) fn claim(claim: &Value, classes: &[Value], warnings: &[&Value]) -> Op
         (_, Some(class)) if class["volumeBindingMode"] == "WaitForFirstConsumer" && !has_node => return None,
         (_, Some(class)) => (format!("Pending: {} has made no volume for it", class.text("provisioner")), DESCRIBE),
     };
-    Some(with_newest_warning(state, warnings, next))
+    Some(with_newest_warning(state, warnings, advice))
 }
 
-fn with_newest_warning(state: String, warnings: &[&Value], next: &str) -> Problem {
+fn with_newest_warning(state: String, warnings: &[&Value], advice: &str) -> Problem {
     let reason = match warnings.first() {
         Some(event) => format!("{state}: {}", shown(event.text("message"))),
         None => state,
     };
-    Problem::new(reason, next)
+    Problem::new(reason, advice)
 }

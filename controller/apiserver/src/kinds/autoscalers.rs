@@ -178,8 +178,7 @@ fn cpu_metric(v1_field: &str, percent: &Value) -> Value {
     metric
 }
 
-/// Converts a metric to the version `to`. Only its source changes, which is a nested object such as `resource` or
-/// `pods`.
+/// Converts a metric to the version `to`. Only its source changes: the nested object such as `resource` or `pods`.
 fn convert_metric(metric: &mut Value, to: Version) {
     let Some(fields) = metric.as_object_mut() else { return };
     for (kind, source) in fields {

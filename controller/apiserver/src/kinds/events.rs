@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 impl ApiServer {
     /// Returns a lease that lasts at least as long as an event is kept.
     ///
-    /// All events within a period of [`EVENT_LEASE_MS`] share one lease. Its TTL is extended by that period, so that
-    /// even the last of them is kept for the full time.
+    /// All events within a period of [`EVENT_LEASE_MS`] share one lease. The lease's TTL is extended by that period, so
+    /// that even the last event is kept for the full time.
     pub(crate) async fn event_lease(&self) -> Result<LeaseId> {
         let shared_for = Duration::from_millis(EVENT_LEASE_MS);
         let mut current = self.event_lease.lock().await;

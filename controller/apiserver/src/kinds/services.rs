@@ -66,7 +66,8 @@ impl ApiServer {
             self.service_addresses.contains(&address.to_bits()) && !used.contains(&*address.to_string())
         };
 
-        // Match on the requested and the stored address. Empty means unset, and `None` means a headless service.
+        // Match on the requested and the stored address. Empty means unset, and the string "None" means a headless
+        // service.
         let address = match (spec.text("clusterIP"), old.text("clusterIP")) {
             ("", "") if spec.has("clusterIPs") => {
                 let why = "must be empty when `clusterIP` is not specified";

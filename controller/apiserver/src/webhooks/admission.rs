@@ -123,7 +123,8 @@ impl ApiServer {
         Ok(object)
     }
 
-    /// Returns the request for a webhook, in a version that it asks for, or `None` if the webhook does not apply.
+    /// Builds the request for a webhook, with the objects converted to a version that its rules cover. Returns `None`
+    /// if the webhook does not apply.
     async fn request_for(&self, call: &Call, hook: &Value, new: &Value, old: &Value) -> Result<Option<Value>> {
         let resource = &call.resource;
         let operation = operation(call, new, old);

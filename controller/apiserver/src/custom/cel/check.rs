@@ -34,7 +34,7 @@ struct Checker<'a> {
     variables: Vec<(&'a str, Type<'a>)>,
     /// The estimated cost of what was checked so far.
     estimate: u64,
-    /// What the budget pays for one step of the check, which may read the whole schema.
+    /// The cost of one step of the check. It grows with the schema, since a step may read all of it.
     step_cost: u64,
     budget: &'a mut Budget,
 }

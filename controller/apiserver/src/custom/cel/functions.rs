@@ -43,7 +43,8 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Resu
     library::call(name, arguments, budget)
 }
 
-/// Returns what one pass over an argument reads. An item of a list counts as ten bytes, whatever it holds.
+/// Returns the number of bytes to charge for reading an argument once. An item of a list counts as ten bytes, whatever
+/// it holds.
 fn bytes_to_read(argument: &Value) -> usize {
     match argument {
         List(items, _) => 10 * items.len(),
@@ -64,7 +65,7 @@ fn prepay_library(name: &str, arguments: &[Value], budget: &mut Budget) -> Resul
     }
 }
 
-/// Calls a function that reads little of its arguments, and pays for that part.
+/// Calls a function that may read only part of its arguments, and charges only for the part that it reads.
 fn call_cheap(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<Option<Value>> {
     let result = match (name, arguments) {
         ("_<_" | "_<=_" | "_>_" | "_>=_", [left, right]) => {

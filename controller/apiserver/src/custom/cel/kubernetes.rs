@@ -184,7 +184,7 @@ fn parse_quantity(text: &str) -> Option<i128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let unit = Unit::parse(suffix)?;
 
-    // The amount in billionths is `mantissa` times ten to the power of `exponent`.
+    // The amount in billionths is `mantissa * 10^exponent`.
     let mantissa = format!("{whole}{fraction}").parse().unwrap_or(u128::MAX).saturating_mul(unit.factor);
     let exponent = unit.exponent + 9 - fraction.len() as i64;
     let scale = 10_u128.saturating_pow(u32::try_from(exponent.unsigned_abs()).unwrap_or(u32::MAX));

@@ -231,7 +231,7 @@ fn lower_call(call: &CallExpr, depth: usize) -> Result<Expression> {
     Ok(Expression::Call { name: format!(".{name}"), arguments })
 }
 
-/// Makes a loop of a macro's arguments: its variables, perhaps a filter, and its body.
+/// Builds a loop from a macro's arguments: the variables, an optional filter, and the body.
 ///
 /// Returns `None` if the arguments do not fit. The parser has already expanded the one-variable forms of the standard
 /// macros, so an `all` or `exists` that gets here must have two variables.

@@ -123,8 +123,8 @@ impl Size {
         Self { weight: BASE_WEIGHT + content_bytes, depth: 0 }
     }
 
-    /// The size of two values side by side.
-    fn beside(self, other: Self) -> Self {
+    /// The combined size of two elements of the same container.
+    fn plus(self, other: Self) -> Self {
         Self { weight: self.weight.saturating_add(other.weight), depth: self.depth.max(other.depth) }
     }
 }
@@ -162,14 +162,14 @@ impl Value {
     }
 
     pub(super) fn list_with(identity: Identity, items: Vec<Self>) -> Result<Self> {
-        let parts = items.iter().map(Self::size).fold(Size::default(), Size::beside);
+        let parts = items.iter().map(Self::size).fold(Size::default(), Size::plus);
         Ok(Self::List(Weighed::shared(items, parts)?, identity))
     }
 
     pub(super) fn map(entries: BTreeMap<Key, Self>) -> Result<Self> {
         let mut parts = Size::default();
         for (key, value) in &entries {
-            parts = parts.beside(Self::from(key).size()).beside(value.size());
+            parts = parts.plus(Self::from(key).size()).plus(value.size());
         }
         Ok(Self::Map(Weighed::shared(entries, parts)?))
     }
@@ -205,7 +205,8 @@ impl Value {
         }
     }
 
-    /// Parses a string whose format has a type of its own. Returns `None` for other formats, and for a malformed text.
+    /// Parses a string whose format maps to another CEL type, such as a timestamp. Returns `None` for other formats,
+    /// and for a malformed text.
     fn from_formatted(format: &str, text: &str) -> Option<Self> {
         let value = match format {
             "byte" => Self::Bytes(BASE64_STANDARD.decode(text).ok()?.into()),

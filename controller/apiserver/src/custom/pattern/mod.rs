@@ -28,7 +28,7 @@ struct Pattern {
     transition_cost: u64,
 }
 
-/// A pattern, with the transitions that one check has paid for.
+/// A compiled pattern, with the DFA transitions that the current check has built and paid for.
 pub(super) struct Matcher {
     pattern: Arc<Pattern>,
     transitions: Box<dfa::Cache>,
