@@ -78,7 +78,9 @@ def hunt(folder: Path, name: str) -> None:
         runs.append(control(folder, "test", f"--seed={start}", f"--seeds={SEED_COUNT}", *command, "--fixed"))
         if has_faults := any(count for run in runs for count in fault_counts(run)):
             break
-    assert has_faults and all(run.returncode == 0 for run in runs), runs
+    assert has_faults and runs[0].returncode == 0, runs
+    for run in runs[1:]:
+        assert run.returncode == int("faults in all: 0" in run.stderr), run.stderr
 
 
 def test_the_bug_of_each_example_is_found_and_shrunk_to_three_faults_at_most_and_its_fix_passes(tmp_path: Path) -> None:
@@ -220,7 +222,7 @@ def test_all_released_names_of_kinds_are_accepted(tmp_path: Path) -> None:
     names = "delay,lose,repeat,compact,dead-node,conflict,stall,restart"
     (tmp_path / "faults").write_text("".join(f'{{"fault":"{one}","nth":1,"object":"a"}}\n' for one in names.split(",")))
     for flags in [["--seed=1", f"--faults={names}"], ["--replay=faults"]]:
-        assert control(tmp_path, "test", *flags, "--", "true").returncode == 0
+        assert "nothing was tested" in control(tmp_path, "test", *flags, "--", "true").stderr
 
 
 def test_a_run_that_injects_nothing_says_so_and_a_wrong_target_is_refused_first(tmp_path: Path) -> None:
@@ -228,11 +230,23 @@ def test_a_run_that_injects_nothing_says_so_and_a_wrong_target_is_refused_first(
     (tmp_path / "zero").write_text('{"fault": "stall", "object": "configmaps/default/a", "nth": 0}')
     (tmp_path / "letter").write_text("Dear operator")
     for flags, code, text in [
-        ("--replay typo", 0, "never reached this step"),
+        ("--replay typo", 1, "never reached this step"),
         ("--replay zero", 1, "nth counts from 1"),
-        ("--seeds 2", 0, "nothing was tested"),
+        ("--seeds 2", 1, "nothing was tested"),
+        ("--seed 2", 0, "nothing was tested"),
         ("--seeds 2 --faults-to letter", 1, "would overwrite letter"),
         ("--seeds 2 --faults-to no/such", 1, "cannot be written"),
     ]:
         done = control(tmp_path, "test", *flags.split(), "--", "true")
         assert (done.returncode, text in done.stderr) == (code, True), done.stderr
+    other = control(tmp_path, "test", "--replay=typo", "--", "kubectl", "create", "configmap", "a")
+    assert other.returncode == 0 and "this replay proves no fix" in other.stderr, other.stderr
+
+
+def test_seeds_and_replays_fail_if_a_run_without_faults_has_failed(tmp_path: Path) -> None:
+    (tmp_path / "empty").touch()
+    for flags in ["--seed=1 --jobs=2", "--replay=empty --compare --settle=0s --patience=0s"]:
+        # Only the first run fails.
+        run = control(tmp_path, "test", "--nodes=0", *flags.split(), "--", "sh", "-c", "! mkdir ran")
+        assert run.returncode == 1 and "the test is flaky: it fails in 1 of" in run.stderr, run.stderr
+        (tmp_path / "ran").rmdir()

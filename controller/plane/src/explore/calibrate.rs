@@ -4,7 +4,8 @@ use super::compare::Expected;
 use super::pool::{Patience, Pool};
 use super::progress::Progress;
 use super::report::evidence;
-use super::run::Run;
+use super::report::junit::Outcome;
+use super::run::{Run, Verdict};
 use super::text::{announce, printable, short_list};
 use crate::limits::{CALIBRATION_RUNS, CALIBRATION_SETTLE_FACTOR};
 use anyhow::Result;
@@ -61,6 +62,18 @@ pub(crate) async fn calibrate(pool: &Pool<'_>) -> Result<Calibration> {
 
     runs.retain(|run| run.code == 0);
     Ok(Calibration::Passed(runs))
+}
+
+/// Judges the runs without faults, and prints why they have not passed.
+pub(crate) fn judge_clean_runs(pool: &Pool<'_>) -> Outcome {
+    let unsteadiness = report_variations(pool);
+
+    if let Some(flake) = &pool.learned.borrow().flake {
+        let headline = format!("the test is flaky: it fails in {} without faults", pool.clean());
+        evidence::print(&headline, flake, &[]);
+        return Outcome::new(Verdict::Failed, &headline, &evidence::describe(flake, &[]));
+    }
+    unsteadiness.map_or(Outcome::Passed, |headline| Outcome::new(Verdict::Suspicious, &headline, ""))
 }
 
 /// Prints where the runs without faults disagree. Returns a headline if that is suspicious.

@@ -1,13 +1,13 @@
 //! `--replay`: one run with the faults of a file, and with all output.
 
-use super::calibrate::{Calibration, calibrate, report_variations};
+use super::calibrate::{Calibration, calibrate, judge_clean_runs};
 use super::pool::Pool;
 use super::report::evidence;
 use super::run::{Mode, Run, Verdict};
 use super::text::announce;
 use crate::limits::FAULTS_SHOWN_MAX;
 use anyhow::Result;
-use mechi_apiserver::faults::{Fault, Plan};
+use mechi_apiserver::faults::{Fault, Plan, Source};
 
 /// Returns the exit code.
 pub(crate) async fn replay(pool: &Pool<'_>, faults: Vec<Fault>) -> Result<u8> {
@@ -24,14 +24,30 @@ pub(crate) async fn replay(pool: &Pool<'_>, faults: Vec<Fault>) -> Result<u8> {
     report_missed(&run, &faults);
 
     let heading = match pool.verdict(&run) {
-        Verdict::Passed if report_variations(pool).is_some() => return Ok(Verdict::Suspicious.exit_code()),
-        Verdict::Passed => return Ok(0),
+        Verdict::Passed => return Ok(conclude(pool, &run, &faults).exit_code()),
         _ if run.faults.is_empty() => "the replay went wrong without any fault:",
         Verdict::Suspicious => "the replay is suspicious with these faults:",
         Verdict::Failed => "the replay failed with these faults:",
     };
     evidence::print(heading, &run, &pool.differences(&run));
     Ok(pool.exit_code(&run))
+}
+
+/// Judges a replay whose run has passed.
+fn conclude(pool: &Pool<'_>, run: &Run, planned: &[Fault]) -> Verdict {
+    let verdict = judge_clean_runs(pool).verdict();
+    if planned.is_empty() || !run.faults.is_empty() {
+        return verdict;
+    }
+
+    // A fixed operator may no longer send the request that had the fault, but it still sends others.
+    if run.trace.iter().any(|step| step.source == Source::Program) {
+        announce("no fault was injected, so this replay proves no fix; search again");
+        verdict
+    } else {
+        announce("nothing was tested: only requests with the file in KUBECONFIG get faults");
+        Verdict::Failed
+    }
 }
 
 /// Names the planned faults that a run has not reached.

@@ -42,6 +42,14 @@ impl Outcome {
             Verdict::Failed => Self::Failed { headline, text },
         }
     }
+
+    pub(crate) fn verdict(&self) -> Verdict {
+        match self {
+            Self::Passed | Self::Skipped { .. } => Verdict::Passed,
+            Self::Suspicious { .. } => Verdict::Suspicious,
+            Self::Failed { .. } => Verdict::Failed,
+        }
+    }
 }
 
 impl Case {
@@ -51,11 +59,7 @@ impl Case {
     }
 
     pub(crate) fn verdict(&self) -> Verdict {
-        match self.outcome {
-            Outcome::Passed | Outcome::Skipped { .. } => Verdict::Passed,
-            Outcome::Suspicious { .. } => Verdict::Suspicious,
-            Outcome::Failed { .. } => Verdict::Failed,
-        }
+        self.outcome.verdict()
     }
 
     fn to_xml(&self) -> String {

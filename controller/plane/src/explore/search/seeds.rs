@@ -2,7 +2,7 @@
 //! narrows that run's faults down to the ones that cause the failure.
 
 use super::shrink::{End, Rerun, Shrinker, Shrunk};
-use crate::explore::calibrate::{BROKEN, Calibration, calibrate, report_variations};
+use crate::explore::calibrate::{BROKEN, Calibration, calibrate, judge_clean_runs};
 use crate::explore::pool::{Patience, Pool};
 use crate::explore::progress::Progress;
 use crate::explore::report::junit::{self, Case, Outcome};
@@ -21,6 +21,9 @@ use std::path::Path;
 use std::time::Duration;
 
 const FLAKY: &str = "the command is flaky: it also failed in a run without faults, so no seed is to blame";
+
+const UNTESTED: &str =
+    "nothing was tested: only writes and watches with the file in KUBECONFIG get faults, and not from every seed";
 
 /// Returns the exit code of the first run that goes wrong.
 pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
@@ -87,7 +90,12 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
             && seed < last.get()
         {
             injected += run.faults.len();
-            cases.push(Case { name, duration: run.duration, outcome: Outcome::Passed });
+            let outcome = if run.faults.is_empty() {
+                Outcome::Skipped { reason: "no fault was injected".to_owned() }
+            } else {
+                Outcome::Passed
+            };
+            cases.push(Case { name, duration: run.duration, outcome });
             continue;
         }
 
@@ -103,12 +111,20 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
     }
 
     announce(&format!("seeds that passed: {count}; faults in all: {injected}"));
+    let mut outcome = judge_clean_runs(pool);
     if injected == 0 {
-        announce("nothing was tested: only writes and watches with the file in KUBECONFIG get faults");
+        announce(UNTESTED);
+        // A lone `--seed` is often one of many in a script, and may choose no fault by chance.
+        if pool.test.seeds.is_some() && outcome.verdict() != Verdict::Failed {
+            outcome = Outcome::new(Verdict::Failed, UNTESTED, "");
+        }
     }
-    let Some(headline) = report_variations(pool) else { return Ok(0) };
-    cases.push(Case::without_faults(Outcome::new(Verdict::Suspicious, &headline, "")));
-    Ok(Verdict::Suspicious.exit_code())
+
+    let verdict = outcome.verdict();
+    if verdict != Verdict::Passed {
+        cases.push(Case::without_faults(outcome));
+    }
+    Ok(verdict.exit_code())
 }
 
 /// Runs `seed`, unless it is greater than `last`. If the seed does not pass, lowers `last` to it.
