@@ -148,11 +148,12 @@ os.rmdir("lock")
 
 
 def test_seeds_run_side_by_side_and_the_lowest_one_that_fails_is_reported(tmp_path: Path) -> None:
-    flags = ["test", "--seeds=30", "--faults=restart", "--nodes=0", "--no-shrink", "--junit=seeds.xml"]
+    # Seed 21 passes, and both 22 and 23 fail.
+    flags = ["test", "--seed=21", "--seeds=3", "--faults=restart", "--nodes=0", "--no-shrink", "--junit=seeds.xml"]
     command = ["--", sys.executable, "-c", WRITER + "sys.exit(7 * ('b' in lost))"]
     runs = [control(tmp_path, *flags, f"--jobs={jobs}", *command) for jobs in (1, 3)]
     seeds = [re.findall(r"seed \d+ failed", run.stderr) for run in runs]
-    assert [run.returncode for run in runs] == [7, 7] and seeds[0] == seeds[1] != [], runs
+    assert [run.returncode for run in runs] == [7, 7] and seeds == [["seed 22 failed"]] * 2, runs
     assert list(cases(tmp_path / "seeds.xml").values())[-1].startswith(f"failure: {seeds[0][0]}")
 
 

@@ -54,7 +54,7 @@ def fault_counts(run: subprocess.CompletedProcess[str]) -> list[int]:
 def hunt(folder: Path, name: str) -> None:
     command, file = ["--nodes=0", "--", sys.executable, EXAMPLES / "operators.py", name], folder / f"{name}.jsonl"
     # To save time, it skips the seeds that have no fault at the one step that matters here.
-    first = 20 if name == "stale-cache" else 1
+    first = {"stale-cache": 22, "lost-update": 2, "duplicate-creation": 3, "stuck-finalizer": 6}.get(name, 1)
     # Two bugs are races, which a busy machine can provoke without any fault. The report then says so.
     for _ in range(5):
         found = control(folder, "test", f"--seed={first}", "--seeds=200", f"--faults-to={file}", *command)
