@@ -10,6 +10,10 @@
 use super::{Batch, Error, KeyState, KeyValue, LeaseId, Outcome, Page, Range, Revision, Txn, WatchEvent, Write};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// In etcd's API, this end means that a range includes all later keys.
+const NO_END: &[u8] = &[0];
 
 /// A store in memory.
 ///
@@ -112,11 +116,14 @@ impl Memory {
         if revision > self.revision {
             return Err(Error::Refused(format!("revision {revision} is still to come")));
         }
-        if range.key >= range.end {
+
+        let is_endless = range.end == NO_END;
+        if !is_endless && range.key >= range.end {
             return Ok(Page { revision: self.revision, cluster_id: self.cluster_id, ..Page::default() });
         }
 
-        let histories = self.histories.range(range.key.clone()..range.end.clone());
+        let end = if is_endless { Bound::Unbounded } else { Bound::Excluded(range.end.clone()) };
+        let histories = self.histories.range((Bound::Included(range.key.clone()), end));
         let mut found = histories.filter_map(|(key, _)| self.get_at(key, revision));
         let limit = if range.limit == 0 { usize::MAX } else { range.limit };
         let items: Vec<KeyValue> = found.by_ref().take(limit).cloned().collect();
@@ -203,8 +210,7 @@ impl Memory {
             return Err(Error::Compacted(self.compacted));
         }
 
-        // In etcd's API a zero byte means that the range has no end.
-        let is_endless = end[..] == [0];
+        let is_endless = *end == NO_END;
         let is_watched = |changed: &Bytes| changed >= key && (is_endless || changed < end);
 
         let mut events = Vec::new();
@@ -323,6 +329,17 @@ mod tests {
         assert_eq!(store.txn(&Txn::new().delete("none")), Ok(Outcome::Committed(3)));
         let a = store.get(b"a").expect("is there");
         assert_eq!((a.created, a.modified, a.version, store.get(b"b")), (2, 3, 2, None));
+    }
+
+    #[test]
+    fn a_range_without_an_end_has_all_later_keys() {
+        let mut store = Memory::new(7);
+        store.txn(&Txn::new().put("a", "1").put("b", "1")).expect("commits");
+
+        for (key, wanted) in [("\0", vec!["a", "b"]), ("b", vec!["b"])] {
+            let range = Range { key: key.into(), end: NO_END.into(), ..Range::default() };
+            assert_eq!(names(&store.range(&range).expect("reads")), wanted);
+        }
     }
 
     #[test]
