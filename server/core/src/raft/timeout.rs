@@ -27,8 +27,8 @@ impl Clock {
 
     /// Returns how many ticks have become due since the last call.
     ///
-    /// After a pause of the process, the ticks above `ticks_max` are dropped. The member could not hear its leader in
-    /// that time, so the pause must not cause a campaign.
+    /// After a pause of the process, the ticks above `ticks_max` are dropped. So even a long pause causes at most one
+    /// campaign, and its pre-vote does not disturb a working leader.
     pub(super) fn due(&mut self, now: MonoMillis) -> usize {
         let Some(counted_until) = self.counted_until else {
             self.counted_until = Some(now);
