@@ -531,7 +531,7 @@ fn have_all_threads_stopped(pid: u32) -> bool {
 
 /// Sends a signal to a process that the caller has started and not waited for yet.
 pub fn send_signal(pid: u32, signal: i32) -> Result<()> {
-    let pid = Pid::from_raw(pid.try_into()?).context("no such signal")?;
+    let pid = Pid::from_raw(pid.try_into()?).context("no such process")?;
     let signal = Signal::from_named_raw(signal).context("no such signal")?;
     Ok(kill_process(pid, signal)?)
 }
