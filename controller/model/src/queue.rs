@@ -241,7 +241,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.ready.len() + self.gated.len() + self.delayed.len()
     }
 
-    /// Whether no key is queued, taken or gated.
+    /// Whether no key is queued or taken, and the cache has reached every gate.
     pub fn is_idle(&self) -> bool {
         self.entries.is_empty()
     }

@@ -14,15 +14,15 @@ pub(crate) fn random_duration(rng: &mut Rng, range_ms: Range<u64>) -> Duration {
     Duration::from_millis(random_within(rng, range_ms))
 }
 
-/// `size` different numbers below `count`, in random order.
-pub(crate) fn sample(rng: &mut Rng, count: usize, size: usize) -> Vec<usize> {
+/// `count` different numbers below `bound`, in random order.
+pub(crate) fn sample(rng: &mut Rng, bound: usize, count: usize) -> Vec<usize> {
     // These are the first steps of a Fisher-Yates shuffle.
-    let mut numbers: Vec<usize> = (0..count).collect();
-    for position in 0..size.min(count) {
-        let other = position + rng.below((count - position) as u64) as usize;
+    let mut numbers: Vec<usize> = (0..bound).collect();
+    for position in 0..count.min(bound) {
+        let other = position + rng.below((bound - position) as u64) as usize;
         numbers.swap(position, other);
     }
-    numbers.truncate(size);
+    numbers.truncate(count);
     numbers
 }
 

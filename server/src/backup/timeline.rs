@@ -142,8 +142,9 @@ pub(super) fn find(
         |older: &&Backup| older.is_restorable && older.start < backup.start && older.end.time_ms >= time_ms;
     let Some(older) = backups.iter().rfind(is_older_and_reaches_time) else { return Ok(timeline.finish()) };
 
+    // Look for a request that is in the full copy, although it is dated after the wanted time.
     let later = match scan(target, backups, older, time_ms, after_read) {
-        Ok(timeline) => timeline.first_later_request.filter(|later| later.after.index <= start.index),
+        Ok(older_timeline) => older_timeline.first_later_request.filter(|later| later.after.index <= start.index),
         Err(error) if error.is::<Damage>() => None,
         Err(error) => return Err(error),
     };
@@ -167,21 +168,21 @@ fn scan(
     after_read: AfterRead<'_>,
 ) -> Result<Timeline> {
     let mut timeline = Timeline::new(backups, backup.start.unwrap_or_default().index, time_ms);
-    let read = with_relisting(target, backup, |backup| {
+    let outcome = with_relisting(target, backup, |backup| {
         let known_count = backup.changes.partition_point(|listed| listed.object.indexes().end <= timeline.index + 1);
-        for read in backup.read_entries(target, &backup.changes[known_count..]) {
-            let (_, entries) = read?;
+        for object in backup.read_entries(target, &backup.changes[known_count..]) {
+            let (_, entries) = object?;
             after_read()?;
             timeline.add_entries(&entries)?;
         }
         Ok(())
     });
 
-    match read {
+    match outcome {
         // The damaged object lies after the wanted time, so the restore does not need it. The remaining times are still
         // checked through the points, which come from the objects' names.
         Err(error) if error.is::<Damage>() && timeline.first_later.is_some() => {}
-        read => read?,
+        outcome => outcome?,
     }
     Ok(timeline)
 }

@@ -43,7 +43,7 @@ pub struct Wanted {
     pub allows_removed_member: bool,
 }
 
-/// What to do with writes above the commit index of one of several members.
+/// What to do with writes above the source's commit index, when only other members know whether they were committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Uncommitted {
     /// Keep them, as this member would as the next leader
@@ -94,12 +94,12 @@ impl Import {
 
     /// The initial state of the new cluster of `members`, without keys and values.
     ///
-    /// `founded` is the id that the cluster would have if it began empty. The actual id also depends on the data, so
-    /// that members that imported different data cannot form a cluster.
-    pub fn first_state(&self, founded: u64, members: Vec<Member>) -> StateMeta {
+    /// `id_if_empty` is the id that the cluster would have if it began empty. The actual id also depends on the data,
+    /// so that members that imported different data cannot form a cluster.
+    pub fn first_state(&self, id_if_empty: u64, members: Vec<Member>) -> StateMeta {
         let voters = members.iter().map(|member| member.id).collect();
         StateMeta {
-            cluster_id: cluster_id(founded, self.fingerprint, self.content.members.cluster_id),
+            cluster_id: cluster_id(id_if_empty, self.fingerprint, self.content.members.cluster_id),
             conf_state: Some(ConfState { voters, ..ConfState::default() }),
             members,
             ..self.content.meta()
@@ -174,7 +174,8 @@ fn check_lone_database(wanted: &Wanted, content: &Content, data_dir: Option<&Pat
     Ok(vec![format!("lost: all that the old cluster wrote after revision {revision}, also if it is in etcd's WAL")])
 }
 
-/// Adds the WAL of a data directory to `content`, and returns the notes.
+/// Adds the WAL of a data directory to `content`, and returns the notes. The WAL must reach `installed`, the applied
+/// index of `member/snap/db`.
 fn import_wal(wanted: &Wanted, content: &mut Content, installed: Index) -> Result<Vec<String>> {
     let tail = match read_tail(wanted, content, installed) {
         Ok(tail) => tail,
@@ -345,8 +346,8 @@ fn fingerprint(content: &Content) -> Result<Digest> {
 }
 
 /// The id of an imported cluster. It is neither 0, which means none, nor that of the `predecessor`.
-fn cluster_id(founded: u64, fingerprint: Digest, predecessor: u64) -> u64 {
-    let mut id = leading_u64(digest::digest(&SHA256, &[&founded.to_be_bytes(), fingerprint.as_ref()].concat()));
+fn cluster_id(id_if_empty: u64, fingerprint: Digest, predecessor: u64) -> u64 {
+    let mut id = leading_u64(digest::digest(&SHA256, &[&id_if_empty.to_be_bytes(), fingerprint.as_ref()].concat()));
     while id == 0 || id == predecessor {
         id = id.wrapping_add(1);
     }

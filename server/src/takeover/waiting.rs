@@ -34,7 +34,8 @@ pub(super) fn describe(own: &Standing, obstacle: Option<&str>, heard: &Heard) ->
 
 /// Why the `other` member cannot be part of this member's majority; `None` if it can.
 fn reason_not_to_count(own: &Standing, other: &Standing) -> Option<&'static str> {
-    let has_same_keys = other.keys_agree_with(own);
+    // `None` if the keys have not been compared.
+    let keys_agree = other.keys_agree_with(own);
     let are_both_doubtful = other.evidence.is_doubtful && own.evidence.is_doubtful;
 
     if other.cluster != own.cluster {
@@ -47,13 +48,13 @@ fn reason_not_to_count(own: &Standing, other: &Standing) -> Option<&'static str>
         Some("it lists other members (one of the two must catch up as etcd)")
     } else if other.log.contradicts(&own.log) {
         Some("it has other data at the same log position")
-    } else if other.evidence.is_doubtful && has_same_keys == Some(false) {
+    } else if other.evidence.is_doubtful && keys_agree == Some(false) {
         Some("it has had other keys")
     } else if other.evidence.is_doubtful && other.items_agree_with(own) == Some(false) {
         Some("it has had other users, roles, leases or alarms")
     } else if !other.can_vote() {
         Some("it waits, and does not count")
-    } else if are_both_doubtful && has_same_keys.is_none() {
+    } else if are_both_doubtful && keys_agree.is_none() {
         Some("its keys are not compared with this member's, as after a compaction")
     } else {
         None

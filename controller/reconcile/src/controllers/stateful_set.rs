@@ -80,7 +80,7 @@ struct StatefulSet<'a> {
 
 /// Whether the next phase may begin in this step.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum PhaseOutcome {
     Done,
     Blocked,
 }
@@ -122,10 +122,10 @@ impl<'a> StatefulSet<'a> {
 
     /// Scales the set, or else takes one step of its rolling update.
     fn advance(&self, step: &mut Step<'_>) {
-        if step.has_writes() || self.scale_up(step) == Phase::Blocked {
+        if step.has_writes() || self.scale_up(step) == PhaseOutcome::Blocked {
             return;
         }
-        if self.scale_down(step) == Phase::Blocked || step.has_writes() {
+        if self.scale_down(step) == PhaseOutcome::Blocked || step.has_writes() {
             return;
         }
         self.rolling_update(step);
@@ -133,17 +133,17 @@ impl<'a> StatefulSet<'a> {
     }
 
     /// Creates missing pods, the lowest first, and deletes those that have ended.
-    fn scale_up(&self, step: &mut Step<'_>) -> Phase {
+    fn scale_up(&self, step: &mut Step<'_>) -> PhaseOutcome {
         for ordinal in self.desired.clone() {
             let state = match self.pods.get(&ordinal) {
                 Some(pod) => self.maintain_pod(step, ordinal, pod),
                 None => self.create_pod(step, ordinal),
             };
             if state == OrdinalState::NotCreated || (state == OrdinalState::Pending && self.is_ordered()) {
-                return Phase::Blocked;
+                return PhaseOutcome::Blocked;
             }
         }
-        Phase::Done
+        PhaseOutcome::Done
     }
 
     fn create_pod(&self, step: &mut Step<'_>, ordinal: i64) -> OrdinalState {
@@ -176,21 +176,21 @@ impl<'a> StatefulSet<'a> {
     }
 
     /// Deletes surplus pods, the highest first.
-    fn scale_down(&self, step: &mut Step<'_>) -> Phase {
+    fn scale_down(&self, step: &mut Step<'_>) -> PhaseOutcome {
         let surplus = self.pods.iter().rev().filter(|(ordinal, _)| !self.desired.contains(ordinal));
         for (&ordinal, pod) in surplus {
             // Delete the claims before the pod: once the pod is gone, nothing shows that they belong to a scaled-down
             // ordinal. A finalizer keeps them for as long as the pod uses them.
             if self.deletes_claims("whenScaled") && !self.delete_claims(step, ordinal) {
-                return Phase::Blocked;
+                return PhaseOutcome::Blocked;
             }
 
             let is_deleted = pod.metadata.is_terminating() || step.delete_pod(pod);
             if !is_deleted || self.is_ordered() {
-                return Phase::Blocked;
+                return PhaseOutcome::Blocked;
             }
         }
-        Phase::Done
+        PhaseOutcome::Done
     }
 
     /// Deletes outdated pods, the highest first, as far as `maxUnavailable` allows.
@@ -305,8 +305,9 @@ impl StatefulSet<'_> {
     fn has_leaving_claim(&self, step: &Step<'_>, ordinal: i64) -> bool {
         self.claims(step.cache, ordinal).any(|claim| {
             let controller = claim.meta.controller();
-            let names_set = controller.is_some_and(|set| set.kind == "StatefulSet" && set.name == self.object.name());
-            claim.is_terminating() || (names_set && !step.controls(claim.meta))
+            let has_owner_of_same_name =
+                controller.is_some_and(|set| set.kind == "StatefulSet" && set.name == self.object.name());
+            claim.is_terminating() || (has_owner_of_same_name && !step.controls(claim.meta))
         })
     }
 

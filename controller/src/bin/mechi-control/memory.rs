@@ -6,9 +6,9 @@ use std::ffi::{c_int, c_long};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// mimalloc's `mi_option_purge_delay`: milliseconds until freed pages are returned. Delayed pages are only returned
-/// when more memory is freed, which an idle process never does.
-const PURGE_DELAY: c_int = 15;
+/// The index of mimalloc's `mi_option_purge_delay`, which sets the milliseconds until freed pages are returned. Delayed
+/// pages are only returned when more memory is freed, which an idle process never does.
+const PURGE_DELAY_OPTION: c_int = 15;
 
 #[allow(unsafe_code)]
 unsafe extern "C" {
@@ -17,9 +17,9 @@ unsafe extern "C" {
 
 /// Configures the allocator to return freed pages to the system at once.
 pub(crate) fn keep_small() {
-    // SAFETY: `PURGE_DELAY` is a valid option index, no pointers are passed, and no other thread exists yet.
+    // SAFETY: `PURGE_DELAY_OPTION` is a valid option index, no pointers are passed, and no other thread exists yet.
     #[allow(unsafe_code)]
     unsafe {
-        mi_option_set(PURGE_DELAY, 0);
+        mi_option_set(PURGE_DELAY_OPTION, 0);
     }
 }

@@ -20,7 +20,8 @@ pub(crate) fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
 
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hangup = if ignores_hangup() { None } else { Some(signal(SignalKind::hangup())?) };
+    let was_ignored = ignore_hangup();
+    let mut hangup = if was_ignored { None } else { Some(signal(SignalKind::hangup())?) };
     tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -41,10 +42,10 @@ pub(crate) fn stop_signal(with_parent: bool) -> Result<watch::Receiver<bool>> {
     Ok(stopped)
 }
 
-/// Whether the program was started to outlive its terminal, as by `nohup`. SIGHUP is ignored from now on, until
-/// the caller installs its handler.
+/// Ignores SIGHUP until the caller installs its handler. Returns whether it was ignored already, which means that the
+/// program was started to outlive its terminal, as by `nohup`.
 #[allow(unsafe_code)]
-fn ignores_hangup() -> bool {
+fn ignore_hangup() -> bool {
     const SIG_IGN: usize = 1;
     unsafe extern "C" {
         fn signal(number: std::ffi::c_int, handler: usize) -> usize;

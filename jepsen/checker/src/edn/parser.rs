@@ -1,4 +1,4 @@
-//! Reads EDN: a recursive-descent parser over a text, and a reader of files with one form on each line.
+//! Reads EDN: a recursive-descent parser over a text, and a reader that takes a file line by line.
 
 use super::{Edn, Error};
 use crate::limits::{EDN_DEPTH_MAX, EDN_FORM_BYTES_MAX};
@@ -100,11 +100,11 @@ impl<'a> Parser<'a> {
 
     /// Skips white space, commas and comments. Returns false at the end of the text.
     fn skip_to_form(&mut self) -> bool {
-        while let Some(letter) = self.peek() {
-            match letter {
+        while let Some(character) = self.peek() {
+            match character {
                 ';' => self.at += self.rest().find('\n').unwrap_or(self.rest().len()),
                 ',' => self.at += 1,
-                letter if letter.is_whitespace() => self.at += letter.len_utf8(),
+                character if character.is_whitespace() => self.at += character.len_utf8(),
                 _ => return true,
             }
         }
@@ -116,15 +116,15 @@ impl<'a> Parser<'a> {
         if depth > EDN_DEPTH_MAX {
             return self.error("brackets too deep");
         }
-        let Some(letter) = self.peek() else { return self.error("a form is missing") };
+        let Some(character) = self.peek() else { return self.error("a form is missing") };
 
-        let form = match letter {
+        let form = match character {
             '(' => Edn::List(self.items(depth, ')')?),
             '[' => Edn::Vector(self.items(depth, ']')?),
             '{' => self.map(depth)?,
             '"' => self.string()?,
             '#' => return self.form_after_hash(depth),
-            ')' | ']' | '}' => return self.error(format!("{letter} closes nothing")),
+            ')' | ']' | '}' => return self.error(format!("{character} closes nothing")),
             _ => self.token()?,
         };
         Ok(Some(form))
@@ -175,7 +175,7 @@ impl<'a> Parser<'a> {
                 self.next_form(depth)?;
                 Ok(None)
             }
-            Some(letter) if letter.is_alphabetic() => {
+            Some(character) if character.is_alphabetic() => {
                 let _tag = self.token()?;
                 self.next_form(depth)
             }
@@ -199,15 +199,15 @@ impl<'a> Parser<'a> {
             match self.string_character()? {
                 '"' => return Ok(Edn::Str(text)),
                 '\\' => text.push(self.escape()?),
-                letter => text.push(letter),
+                character => text.push(character),
             }
         }
     }
 
     fn string_character(&mut self) -> Result<char, Error> {
-        let Some(letter) = self.peek() else { return self.error("a text without its end") };
-        self.at += letter.len_utf8();
-        Ok(letter)
+        let Some(character) = self.peek() else { return self.error("a text without its end") };
+        self.at += character.len_utf8();
+        Ok(character)
     }
 
     /// Reads what follows a backslash in a string.
@@ -227,16 +227,16 @@ impl<'a> Parser<'a> {
     /// Reads the four hexadecimal digits after `\u`.
     fn code_point(&mut self) -> Result<char, Error> {
         let digits = self.rest().get(..4);
-        let letter = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).and_then(char::from_u32);
-        let Some(letter) = letter else { return self.error("\\u wants four digits of a character") };
+        let character = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).and_then(char::from_u32);
+        let Some(character) = character else { return self.error("\\u wants four digits of a character") };
         self.at += 4;
-        Ok(letter)
+        Ok(character)
     }
 
     /// Reads nil, a boolean, a number, a keyword or a symbol.
     fn token(&mut self) -> Result<Edn, Error> {
         let rest = self.rest();
-        let is_delimiter = |letter: char| letter.is_whitespace() || "()[]{}\",;".contains(letter);
+        let is_delimiter = |character: char| character.is_whitespace() || "()[]{}\",;".contains(character);
         let token = &rest[..rest.find(is_delimiter).unwrap_or(rest.len())];
         if token.starts_with('\\') {
             return self.error("characters are not read");

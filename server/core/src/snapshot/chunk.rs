@@ -28,7 +28,7 @@ pub(super) const HEADER_BYTES: usize = 32;
 const CRC_AT: usize = 4;
 const FORMAT_AT: usize = 8;
 pub(super) const COMPRESSION_AT: usize = 9;
-/// Reserved for the kind of encryption. It is always [`PLAIN`].
+/// Reserved for the kind of encryption. It is always [`UNENCRYPTED`].
 const ENVELOPE_AT: usize = 10;
 const RECORD_COUNT_AT: usize = 16;
 pub(super) const RAW_BYTES_AT: usize = 20;
@@ -44,6 +44,9 @@ const FORMAT_STAMPS: u8 = 2;
 // The kinds of compression.
 const PLAIN: u8 = 0;
 pub(super) const LZ4: u8 = 1;
+
+/// The only kind of envelope.
+const UNENCRYPTED: u8 = 0;
 
 /// The description of a chunk in a manifest.
 ///
@@ -132,7 +135,7 @@ pub(super) fn encode_with(entries: &[Entry], give_way: impl Fn()) -> (Chunk, Vec
     put(&mut file, 0, MAGIC);
     file[FORMAT_AT] = if has_stamps { FORMAT_STAMPS } else { FORMAT };
     file[COMPRESSION_AT] = compression;
-    file[ENVELOPE_AT] = PLAIN;
+    file[ENVELOPE_AT] = UNENCRYPTED;
     put(&mut file, RECORD_COUNT_AT, &(entries.len() as u32).to_le_bytes());
     put(&mut file, RAW_BYTES_AT, &(raw_bytes as u32).to_le_bytes());
     put(&mut file, PAYLOAD_BYTES_AT, &(payload_bytes as u64).to_le_bytes());
@@ -291,7 +294,7 @@ fn check_header(chunk: &Chunk, header: &[u8], found: u32, path: &str) -> Result<
 
     let compression = header[COMPRESSION_AT];
     let envelope = header[ENVELOPE_AT];
-    let is_readable = has_known_format(header) && [PLAIN, LZ4].contains(&compression) && envelope == PLAIN;
+    let is_readable = has_known_format(header) && [PLAIN, LZ4].contains(&compression) && envelope == UNENCRYPTED;
     if !is_readable {
         let detail =
             format!("format {}, compression {compression}, envelope {envelope} is not known", header[FORMAT_AT]);

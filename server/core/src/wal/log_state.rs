@@ -11,7 +11,7 @@ use crate::types::{Index, Term};
 /// The state of the log after the last batch.
 #[derive(Clone, Debug)]
 pub(super) struct LogState {
-    /// The last entry, or that of the snapshot that replaced the log.
+    /// The index and term of the last entry, or of the snapshot if one has just replaced the log.
     pub(super) last: (Index, Term),
     pub(super) terms: Terms,
     pub(super) hard_state: HardState,

@@ -20,7 +20,7 @@ enum Op {
     /// One transaction. Each change consists of the key's index in [`KEYS`], and the value's length or `None` for a
     /// deletion.
     Write(Vec<(usize, Option<usize>)>),
-    /// Compacts this many revisions below the newest one.
+    /// Compacts at this distance below the newest revision.
     Compact(i64),
     Sweep,
     Evict,
@@ -30,10 +30,14 @@ enum Op {
         watch_id: i64,
     },
     Progress(u64),
+    /// Tells the hub that a client has read at the newest revision.
     Read,
     Tick,
+    /// This stream's client takes all its messages.
     Take(u64),
+    /// The hub does one slice of its work.
     Step,
+    /// Stops (`true`) or resumes announcing new revisions to the hub.
     Quiet(bool),
 }
 
@@ -74,7 +78,7 @@ fn op() -> impl Strategy<Value = Op> {
 
 /// What happened, and what the watches received.
 #[derive(Default)]
-struct Record {
+struct Transcript {
     model: Model,
     /// The time: the number of operations so far.
     now: u64,
@@ -89,7 +93,7 @@ struct Record {
     canceled: Vec<Stream>,
 }
 
-impl Record {
+impl Transcript {
     fn perform(&mut self, world: &mut World, op: Op) {
         self.now += 1;
         match op {
@@ -225,13 +229,13 @@ impl Record {
 
 fn run(config: Config, ops: Vec<Op>) {
     let mut world = World::new(config);
-    let mut record = Record::default();
+    let mut transcript = Transcript::default();
     for stream in 0..STREAMS {
         world.open(stream);
     }
 
     for op in ops {
-        record.perform(&mut world, op);
+        transcript.perform(&mut world, op);
     }
 
     // All clients read now: every watch that was not canceled by a compaction gets all its events.
@@ -241,16 +245,16 @@ fn run(config: Config, ops: Vec<Op>) {
         world.take(StreamId(stream));
     }
     for (stream, response) in world.settle() {
-        record.receive(&world, stream, &response);
+        transcript.receive(&world, stream, &response);
     }
     let counters = world.hub.counters();
-    assert_eq!((counters.watchers, counters.slow_watchers), (record.open.len(), 0));
+    assert_eq!((counters.watchers, counters.slow_watchers), (transcript.open.len(), 0));
 
     for stream in 0..STREAMS {
         world.hub.feed(Input::Close(StreamId(stream)));
     }
     assert_eq!((world.hub.counters().streams, world.hub.counters().watchers), (0, 0));
-    record.judge();
+    transcript.judge();
 }
 
 proptest! {
@@ -307,6 +311,7 @@ fn many_lagging_watchers_do_not_starve_another_one() {
 
     let mut got = 0;
     let mut steps = 0;
+    // The single watcher must get revisions 300 to 401.
     while got < 102 {
         let (_, responses) = world.step();
         got += responses.iter().filter(|(stream, _)| *stream == 2).map(|(_, r)| r.events.len()).sum::<usize>();

@@ -25,7 +25,7 @@ use prost::Message;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// `KV.Range`. The caller encodes the reply: with `range_body` if it has a charge, and else with `windowed_range`.
+/// `KV.Range`. The caller encodes a charged reply with `range_body`, and any other with `windowed_range`.
 pub async fn range(session: Session, request: pb::RangeRequest) -> Result<Prepared<RangeReply>, Status> {
     charged_range(&session, &request, CHUNK_BYTES + SEND_BUFFER_BYTES).await
 }

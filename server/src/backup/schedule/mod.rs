@@ -95,7 +95,7 @@ struct Leadership<'a> {
     older_recheck: Recheck,
     /// Unconfirmed damage in those other backups.
     older_suspicions: Suspicions,
-    /// The repeated proofs of backups that are marked as damaged.
+    /// Tracks new attempts to prove the backups that are marked as damaged.
     retrials: Retrials,
 }
 
@@ -201,13 +201,13 @@ impl<'a> Leadership<'a> {
     fn round(&mut self) -> Result<()> {
         // If the target has no room for the next full copy, the proofs of the current backup must go on. So this error
         // is returned only at the end.
-        let begun = self.replace_current_if_due();
-        let Some(mut current) = self.current.take() else { return begun };
+        let begin_result = self.replace_current_if_due();
+        let Some(mut current) = self.current.take() else { return begin_result };
 
         self.survey.own_folders.insert(current.folder.clone());
-        let proven = self.prove(&mut current);
+        let proof_result = self.prove(&mut current);
         self.current = Some(current);
-        proven.and(begun)
+        proof_result.and(begin_result)
     }
 
     fn replace_current_if_due(&mut self) -> Result<()> {
@@ -277,7 +277,7 @@ impl<'a> Leadership<'a> {
         if current.proof.as_ref().is_some_and(|proof| !proof.has_checked_full_copy(backup)) {
             current.proof = None;
         }
-        let had_dropped_replay = current.proof.as_ref().is_some_and(|proof| proof.replay.is_err());
+        let was_checking_only_sums = current.proof.as_ref().is_some_and(|proof| proof.replay.is_err());
 
         // A new proof reads every object. A continued proof reads only new objects, so reread some earlier ones too.
         if current.proof.is_none() {
@@ -289,7 +289,7 @@ impl<'a> Leadership<'a> {
         proof.advance(&self.target, backup, None, &after_read)?;
 
         if let Err(why) = &proof.replay
-            && !had_dropped_replay
+            && !was_checking_only_sums
         {
             tracing::warn!(backup = backup.folder, %why, "the proof checks only sums, and does not apply the changes");
         }

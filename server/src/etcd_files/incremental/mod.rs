@@ -33,7 +33,7 @@ use std::path::Path;
 /// The changes in a member's files since an anchor.
 pub struct Since {
     content: Content,
-    /// The index that the WAL must reach.
+    /// The applied index of etcd's installed database, `member/snap/db`. The WAL must reach it.
     installed: Index,
     tail: Tail,
     touched: Touched,
@@ -134,9 +134,9 @@ fn split(
     }
 
     // Of a key's versions up to the compaction, only the newest can be left. The index drops the others by itself.
-    let is_compacted = |head: &Head| head.summary.revision.main <= compact_revision;
-    let compacted = indexed.iter().copied().chain(&later).filter(|head| is_compacted(head));
-    let newest: HashMap<&[u8], &Head> = compacted.map(|head| (head.record.key(), head)).collect();
+    let is_up_to_compaction = |head: &Head| head.summary.revision.main <= compact_revision;
+    let old_versions = indexed.iter().copied().chain(&later).filter(|head| is_up_to_compaction(head));
+    let newest: HashMap<&[u8], &Head> = old_versions.map(|head| (head.record.key(), head)).collect();
 
     // That version is gone too if the key was deleted before the compaction. Only the database can tell.
     let last_prepared = prepared.last().map_or(0, |head| head.summary.revision.main);
@@ -155,7 +155,7 @@ fn split(
         }
     }
 
-    indexed.retain(|head| !(is_compacted(head) && vanished.contains(head.record.key())));
+    indexed.retain(|head| !(is_up_to_compaction(head) && vanished.contains(head.record.key())));
     let mut indexed: Vec<Head> = indexed.into_iter().cloned().collect();
     indexed.extend(later);
     Ok((indexed, settled))

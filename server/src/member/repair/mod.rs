@@ -193,6 +193,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         info: &ClusterInfo,
     ) -> Result<Request> {
         ensure!(info.cluster_id == cluster_id, "it is of cluster {:x}, not of {cluster_id:x}", info.cluster_id);
+        // `founding` tells apart clusters that were created with the same id. It is 0 if unknown.
         let may_be_same_founding = remains.founding == 0 || remains.founding == info.founding;
         ensure!(may_be_same_founding, "its cluster was founded again, without this data");
 
@@ -303,6 +304,7 @@ fn make_room_for_manifest(disk: &RealDisk) -> Result<()> {
         return Ok(());
     }
 
+    // First delete the files that were kept from an earlier repair or divergence.
     let freed_bytes = free_evidence(disk)?;
     if freed_bytes == 0 {
         free_ballast(disk)?;

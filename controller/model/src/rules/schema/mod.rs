@@ -62,7 +62,7 @@ impl<'a> Schema<'a> {
             return Some(Self::new(additional));
         }
 
-        // If the schema allows no fields at all, keep unknown fields so that validation can report them.
+        // Forbidden fields are not pruned either: they must reach validation, which reports them.
         let keeps_unknown = additional == true || self.get(PRESERVE) == true || self.allows_no_fields();
         keeps_unknown.then(Self::any)
     }

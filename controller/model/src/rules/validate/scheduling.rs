@@ -30,7 +30,7 @@ fn toleration(toleration: &Place<'_>) {
     }
 }
 
-/// A node selector term must contain valid label values. Kubernetes checks required terms only, not preferred terms.
+/// A node selector term must contain valid label values. As in Kubernetes, preferred terms are exempt.
 fn label_values_of_term(term: &Place<'_>) {
     for requirement in term.each("matchExpressions") {
         for value in requirement.each("values") {

@@ -39,8 +39,7 @@ impl Object {
         }
     }
 
-    /// Whether `record` holds any version of this object, judged by its uid. Returns false if the stored object has
-    /// begun terminating since this version.
+    /// Whether `record` holds an object with the same uid that has not begun terminating since this version.
     pub(super) fn is_stored_in(&self, record: Option<&KeyValue>) -> bool {
         let Some(stored) = record.and_then(|record| Self::read(&record.value)) else { return false };
 

@@ -30,6 +30,7 @@ impl Growth {
             self.bytes += (change.key.len() + value.len()) as u64;
         }
 
+        // `seen` is the key's revision when the plan was made.
         let exists = change.seen != 0;
         if exists {
             self.keys -= 1;
@@ -39,6 +40,7 @@ impl Growth {
 }
 
 pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), String> {
+    // List all quota rules with their usage, and keep those that are enforced.
     let mut statuses = below(&session.client, b"", DU_ROWS_MAX).await?;
     statuses.retain(|status| status.rule.as_ref().is_some_and(|rule| !rule.only_reports));
     let rules: Vec<&QuotaRule> = statuses.iter().filter_map(|status| status.rule.as_ref()).collect();
