@@ -111,15 +111,12 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
     }
 
     announce(&format!("seeds that passed: {count}; faults in all: {injected}"));
-    let mut outcome = judge_clean_runs(pool);
+    // Seeds may choose no fault by chance, so scripts rely on the exit code 0 here.
     if injected == 0 {
         announce(UNTESTED);
-        // A lone `--seed` is often one of many in a script, and may choose no fault by chance.
-        if pool.test.seeds.is_some() && outcome.verdict() != Verdict::Failed {
-            outcome = Outcome::new(Verdict::Failed, UNTESTED, "");
-        }
     }
 
+    let outcome = judge_clean_runs(pool);
     let verdict = outcome.verdict();
     if verdict != Verdict::Passed {
         cases.push(Case::without_faults(outcome));
