@@ -34,7 +34,7 @@ pub(super) async fn if_damaged(
     let Some(Damaged { what, .. }) = error.downcast_ref() else { return Err(error) };
     tracing::error!(what, "the data directory is damaged: this member asks its peers for a repair");
 
-    let repair = Repair { config, tls: tls.peers.clone(), metrics, caller: || current.caller() };
+    let repair = Repair { config, tls: tls.peers.clone(), metrics, incoming_peer: || current.caller() };
     let Some(repaired) = signals.unless_stopped(repair.run()).await else { return Ok(()) };
     match repaired {
         Ok(()) => Err(restart_program(metrics, Cause::Rebuild)),

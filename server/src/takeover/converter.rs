@@ -67,7 +67,7 @@ impl Converter {
     /// Reconstructs the stopped etcd's data from the preparation and the changes since it was made.
     pub(super) fn read(&self, since: Since) -> Result<Stopped> {
         let prepared = self.prepared.lock();
-        since.onto(prepared.as_ref().context("the preparation is gone")?.heads(), self.directory.disk.root())
+        since.apply_to(prepared.as_ref().context("the preparation is gone")?.heads(), self.directory.disk.root())
     }
 
     /// Removes the preparation and all states. Call it only before the fence.

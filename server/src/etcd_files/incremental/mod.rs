@@ -77,7 +77,7 @@ impl Since {
     }
 
     /// Combines these changes with the `prepared` records, which must be ascending, into the member's full state.
-    pub fn onto(self, prepared: &[Head], data_dir: &Path) -> Result<Stopped> {
+    pub fn apply_to(self, prepared: &[Head], data_dir: &Path) -> Result<Stopped> {
         let Self { mut content, installed, tail, touched, revision, later } = self;
         let last = prepared.last().map_or(0, |head| head.summary.revision.main);
         ensure!(last == revision, "the preparation ends at revision {last}, and its anchor at {revision}");

@@ -54,7 +54,7 @@ pub struct Repair<'a, F> {
     /// Where traffic is counted.
     pub metrics: &'a Metrics,
     /// Returns the peer that most recently tried to connect to this process.
-    pub caller: F,
+    pub incoming_peer: F,
 }
 
 /// A member that has committed a barrier.
@@ -167,7 +167,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         let own_id = remains.identity.as_ref().map(|identity| identity.member_id);
         peers.extend(remains.members.iter().filter(|member| Some(member.id) != own_id).cloned());
 
-        if let Some(caller) = (self.caller)()
+        if let Some(caller) = (self.incoming_peer)()
             && caller.cluster == cluster_id
         {
             peers.push(pb::Member { id: caller.member.0, peer_ur_ls: url_texts(&caller.urls), ..Default::default() });
