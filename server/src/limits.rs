@@ -73,6 +73,12 @@ pub const CERTIFICATE_HOSTS_MAX: usize = 64;
 /// Host names of a certificate that are looked up at once; the others wait.
 pub const CERTIFICATE_LOOKUPS_MAX: usize = 8;
 
+/// The length that DNS allows for a name. A longer one is refused.
+pub const DNS_NAME_BYTES_MAX: usize = 253;
+
+/// The length that DNS allows for one label of a name. A longer one is refused.
+pub const DNS_LABEL_BYTES_MAX: usize = 63;
+
 // Passwords and tokens.
 
 /// Places in the queue of passwords that wait to be hashed or checked. A further request gets `too many requests`,
@@ -160,6 +166,9 @@ pub const SOCKET_UNSENT_SHARE: usize = 512;
 /// Unsent bytes in one client's socket, however large the response budget is.
 pub const SOCKET_UNSENT_BYTES_MAX: usize = 128 << 10;
 
+/// The largest field that the JSON gateway translates in one step. It translates a larger one in parts.
+pub const JSON_STEP_BYTES_MAX: usize = 16 << 10;
+
 // Closing connections for lack of memory.
 
 /// After this time without progress, a connection counts as stalled, and may be closed.
@@ -223,6 +232,12 @@ pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 
 /// Reads that may be queued for the watch hub in order to trigger progress notifications. Further reads trigger none.
 pub const HUB_READS_MAX: usize = 1_024;
+
+/// Calls that require a leader end after this many election timeouts without a leader, as in etcd.
+pub const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
+
+/// The largest budget for the values that reads load. A larger setting is lowered to this.
+pub const READ_BUDGET_KIB_MAX: u32 = u32::MAX / 2;
 
 // Exports.
 

@@ -53,9 +53,9 @@ impl Reads {
         fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
     ) -> Self {
         const BUDGET_KIB_MIN: u32 = 1024;
-        const BUDGET_KIB_MAX: u32 = u32::MAX / 2;
 
-        let budget_kib = u32::try_from(budget_bytes / 1024).unwrap_or(u32::MAX).clamp(BUDGET_KIB_MIN, BUDGET_KIB_MAX);
+        let budget_kib =
+            u32::try_from(budget_bytes / 1024).unwrap_or(u32::MAX).clamp(BUDGET_KIB_MIN, limits::READ_BUDGET_KIB_MAX);
         Self {
             state,
             values,

@@ -146,3 +146,6 @@ pub(crate) const UI_CHART_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 /// How many times `ui` reads the kernel's socket table to find the owner of a connection, before it refuses the
 /// connection.
 pub(crate) const UI_OWNER_LOOKUPS_MAX: usize = 3;
+
+/// The most members that a cluster of Mechi can have. `migrate check` fails an etcd with more.
+pub(crate) const CLUSTER_MEMBERS_MAX: usize = 7;

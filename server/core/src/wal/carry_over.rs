@@ -18,7 +18,7 @@ use crate::types::{Index, Term};
 use std::cmp::Ordering;
 
 /// The largest payload of the first batch without its entries: start, boot counter, snapshot and hard state.
-const OTHER_RECORDS_BYTES_MAX: usize = Start::ENCODED_BYTES + 3 * Record::FIXED_BYTES_MAX;
+const OTHER_RECORDS_BYTES: usize = Start::ENCODED_BYTES + 3 * Record::LARGEST_FIXED_BYTES;
 
 /// The position from which a new segment continues, and the entries that it copies.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl CarryOver {
     /// Replaces the newest segment, and as many mostly empty ones before it as fit.
     pub(super) fn largest(segments: &[Scanned], log: &Log, options: WalOptions) -> Self {
         let mut plan = Self::smallest(log);
-        let mut payload_bytes = OTHER_RECORDS_BYTES_MAX;
+        let mut payload_bytes = OTHER_RECORDS_BYTES;
 
         for candidate in log.segments.iter().rev() {
             let scanned = segments.iter().find(|scanned| scanned.id == candidate.id).expect("the segment was read");
@@ -110,7 +110,7 @@ impl FirstSegment {
     /// Chooses the file's length so that half of it stays free for later batches, up to the largest segment size.
     pub(super) fn new(carry_over: CarryOver, options: WalOptions) -> Self {
         let entry_bytes: usize = carry_over.entries.iter().map(Record::entry_bytes).sum();
-        let batch_bytes = segment::batch_bytes(OTHER_RECORDS_BYTES_MAX + entry_bytes);
+        let batch_bytes = segment::batch_bytes(OTHER_RECORDS_BYTES + entry_bytes);
         let usual_length = Reserve::new(options, batch_bytes).segment_bytes();
         Self { carry_over, length: usual_length.max(batch_bytes + MARK_BYTES) }
     }

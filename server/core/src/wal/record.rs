@@ -83,7 +83,7 @@ pub(super) const FORMAT_VERSION: u64 = 2;
 
 impl Record {
     /// The largest size of a record that is not an entry.
-    pub(super) const FIXED_BYTES_MAX: usize = PREFIX_BYTES + 3 * NUMBER_BYTES;
+    pub(super) const LARGEST_FIXED_BYTES: usize = PREFIX_BYTES + 3 * NUMBER_BYTES;
 
     /// Bytes that this record takes in a batch.
     pub fn encoded_bytes(&self) -> usize {

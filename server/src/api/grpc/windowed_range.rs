@@ -21,7 +21,7 @@ use prost::Message;
 use std::sync::Arc;
 
 /// The maximum size of what precedes the key-values in a `RangeStreamResponse`: gRPC's prefix, a tag and a length.
-const STREAM_HEAD_BYTES_MAX: usize = 16;
+const STREAM_HEAD_BYTES: usize = 16;
 
 /// Sends the key-values of `reader` as one `RangeResponse`; `other_fields` has everything else.
 ///
@@ -129,7 +129,7 @@ impl Sender {
     fn framing_bytes_max(&self) -> usize {
         match &self.framing {
             Framing::OneMessage { head } => head.len() + self.tail.len(),
-            Framing::MessagePerChunk => STREAM_HEAD_BYTES_MAX + self.tail.len(),
+            Framing::MessagePerChunk => STREAM_HEAD_BYTES + self.tail.len(),
         }
     }
 

@@ -16,7 +16,7 @@ use crate::config::limits::HEALTH_READ_TIMEOUT;
 use crate::etcd_files::export::Export;
 use crate::etcd_files::{Exports, Records};
 use crate::keeper::Keeper;
-use crate::limits::READY_BYTES_MAX;
+use crate::limits::{LEADERLESS_TIMEOUTS_MAX, READY_BYTES_MAX};
 use crate::member::quota::QuotaGuard;
 use crate::peer::Peers;
 use crate::pipeline::apply::Progress;
@@ -116,9 +116,6 @@ const EMPTY_DB_BYTES: i64 = 20_480;
 
 /// How long a leadership transfer may take. etcd bounds it by the election timeout and the request timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Calls that require a leader end after this many election timeouts without a leader (etcd: 3).
-const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 impl MemberHandle {
     /// Makes the handle, and starts to compare the applied data with the quota.

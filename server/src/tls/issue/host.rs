@@ -1,14 +1,9 @@
 //! The hosts that a certificate is valid for.
 
+use crate::limits::{DNS_LABEL_BYTES_MAX, DNS_NAME_BYTES_MAX};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
-
-/// The length that DNS allows for a name.
-const NAME_BYTES_MAX: usize = 253;
-
-/// The length that DNS allows for one label of a name.
-const LABEL_BYTES_MAX: usize = 63;
 
 /// A host for which a certificate is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +46,7 @@ impl FromStr for Host {
         // Names in certificates have no trailing dot.
         let text = text.strip_suffix('.').unwrap_or(text);
         let labels = text.strip_prefix("*.").unwrap_or(text);
-        if text.len() > NAME_BYTES_MAX || !labels.split('.').all(is_label) {
+        if text.len() > DNS_NAME_BYTES_MAX || !labels.split('.').all(is_label) {
             return Err("it must be a host name or an IP address, without scheme and port".to_owned());
         }
         Ok(Self::Name(text.to_owned()))
@@ -60,7 +55,7 @@ impl FromStr for Host {
 
 fn is_label(label: &str) -> bool {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || character == '-' || character == '_';
-    (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.chars().all(is_allowed)
+    (1..=DNS_LABEL_BYTES_MAX).contains(&label.len()) && label.chars().all(is_allowed)
 }
 
 impl fmt::Display for Host {

@@ -1,20 +1,18 @@
 //! Translates a response to JSON while it arrives, so that a large response never has to be in memory as a whole.
 //!
-//! A field of up to [`WHOLE_BYTES_MAX`] is translated whole, by [`json::from_protobuf`]. If a larger field is a nested
+//! A field of up to [`JSON_STEP_BYTES_MAX`] is translated whole, by [`json::from_protobuf`]. If a larger field is a nested
 //! message, its fields are translated one by one. If it is of type `bytes`, it is encoded as base64 piece by piece. The
 //! result is the text that `from_protobuf` gives for the whole response, provided that fields come in the order of
 //! their numbers, as the server writes them.
 
 use super::json;
+use crate::limits::JSON_STEP_BYTES_MAX;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
-
-/// The size of the largest field that is translated in one step.
-const WHOLE_BYTES_MAX: usize = 16 << 10;
 
 /// The translation of one message.
 pub(super) struct Transcoder {
@@ -91,7 +89,7 @@ impl Transcoder {
             Some(descriptor) if field.bytes <= object.bytes_left => descriptor,
             _ => return Err(Status::internal("encode the response as JSON: a malformed field")),
         };
-        if field.bytes > WHOLE_BYTES_MAX && matches!(descriptor.kind(), Kind::Message(_) | Kind::Bytes) {
+        if field.bytes > JSON_STEP_BYTES_MAX && matches!(descriptor.kind(), Kind::Message(_) | Kind::Bytes) {
             object.bytes_left -= field.bytes;
             object.begin_value(&descriptor, &mut self.text);
             self.input.advance(field.head_bytes);
@@ -220,7 +218,7 @@ mod tests {
         #[test]
         fn a_response_has_the_same_text_whole_and_in_parts(
             lists in prop::collection::vec(
-                prop::collection::vec(prop_oneof![0..300_usize, WHOLE_BYTES_MAX - 20..WHOLE_BYTES_MAX + 20], 0..6),
+                prop::collection::vec(prop_oneof![0..300_usize, JSON_STEP_BYTES_MAX - 20..JSON_STEP_BYTES_MAX + 20], 0..6),
                 0..4,
             ),
             part_bytes in prop_oneof![1..9_usize, 1..40_000_usize],
@@ -236,7 +234,7 @@ mod tests {
             for part in message.chunks(part_bytes) {
                 prop_assert!(!transcoder.is_done());
                 transcoder.push(part).unwrap();
-                prop_assert!(transcoder.input.len() <= WHOLE_BYTES_MAX);
+                prop_assert!(transcoder.input.len() <= JSON_STEP_BYTES_MAX);
                 text += &transcoder.take_text();
             }
             prop_assert!(transcoder.is_done());

@@ -1,6 +1,7 @@
 //! Turns the members' responses into findings about versions, health, alarms, the list of members, and the size.
 
 use super::{Answer, Finding, name};
+use crate::limits::CLUSTER_MEMBERS_MAX;
 use crate::printers::humanize::bytes;
 use mechi_client::pb::{AlarmType, Member};
 
@@ -12,9 +13,6 @@ const PAUSE_SECONDS: u64 = 2;
 
 /// The amount of data that makes the pause one second longer.
 const BYTES_PER_PAUSE_SECOND: u64 = 50_000_000;
-
-/// The most members that a cluster of Mechi can have.
-const CLUSTER_MEMBERS_MAX: usize = 7;
 
 const CLUSTER: &str = "cluster";
 
