@@ -78,7 +78,7 @@ pub const TABLE: &[Mutant] = &[
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
         &[Simulator(10, "D1"), Images("second open: corrupt WAL")],
-        &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES_MAX;", "return plan;")],
+        &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
         "snapshot_not_synced",
@@ -97,11 +97,15 @@ pub const TABLE: &[Mutant] = &[
         "applied_above_commit_at_open",
         "raft starts with an applied index above its commit index",
         &[Simulator(1, "R9"), Lives("above the commit index")],
-        &[before(
-            "recovery/replay.rs",
-            "hard_state.commit = hard_state.commit.max(index);",
-            "return Ok(Tail { before, entries, hard_state });",
-        )],
+        &[
+            before(
+                "recovery/replay.rs",
+                "hard_state.commit = hard_state.commit.max(index);",
+                "return Ok(Tail { before, entries, hard_state });",
+            ),
+            // The assertion would stop the run before the checks, which this mutant is meant to test.
+            instead("recovery/replay.rs", "state.applied_index <= tail.hard_state.commit", "true"),
+        ],
     ),
     mutant(
         "applied_from_commit_on_restart",
