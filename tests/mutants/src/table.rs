@@ -21,7 +21,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(57, "R2")],
+        &[Simulator(28, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(3, "D2"), Damage("acknowledged up to")],
+        &[Simulator(0, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
@@ -77,7 +77,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(10, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(11, "D1"), Images("second open: corrupt WAL")],
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
@@ -179,13 +179,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
-        &[Simulator(57, "raft takes a change that was checked before")],
+        &[Simulator(16, "raft takes a change that was checked before")],
         &[instead("raft/conf_changes.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
         "removed_member_counts",
         "a removed member counts towards the quorum",
-        &[Simulator(1, "raft and the replicated state agree on the configuration")],
+        &[Simulator(3, "raft and the replicated state agree on the configuration")],
         &[instead(
             "membership.rs",
             "after.voters.remove(&member);\n                    after.learners.remove(&member);",
@@ -226,7 +226,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(2, "K3")],
+        &[Simulator(106, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -238,7 +238,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "compacted_read_by_sweep",
         "a compacted revision can be read until the sweep has come by",
-        &[Simulator(1, "K7")],
+        &[Simulator(4, "K7")],
         &[instead("apply/kv.rs", "requested < mvcc.compact_revision()", "requested < mvcc.history_from()")],
     ),
     // Leases.
@@ -333,7 +333,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(4, "W7")],
+        &[Simulator(10, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
@@ -355,7 +355,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(22, "K1")],
+        &[Simulator(5, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -400,7 +400,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(1, "V5")],
+        &[Simulator(42, "V5")],
         &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
     ),
     mutant(
@@ -428,19 +428,19 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ballast_kept",
         "the keeper gets none of the ballast, so freeing space needs free space",
-        &[Simulator(4, "V10")],
+        &[Simulator(14, "V10")],
         &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
     ),
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(4, "V10")],
+        &[Simulator(9, "V10")],
         &[instead("raft/disk_room.rs", "self.read_report(message)", "()")],
     ),
     mutant(
         "short_follower_left_behind",
         "a follower that has run out of room never gets past the puts before a delete",
-        &[Simulator(4, "V10")],
+        &[Simulator(139, "V10")],
         &[instead("raft/disk_room.rs", "self.rescue_followers();", "")],
     ),
     // The guards against an operator's slips. These patches name files from the top of the repository.

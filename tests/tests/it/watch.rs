@@ -191,7 +191,7 @@ async fn headers_of_old_events_have_the_current_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_of_a_folders_key_and_an_earlier_request_each_bring_a_notification_unasked() {
+async fn a_read_of_a_folders_key_and_repeated_requests_each_bring_a_notification_unasked() {
     let (_server, mut client) = Server::mechi(&[]).connected().await;
     let mut watching =
         Watching::on(&mut client, pb::WatchCreateRequest { progress_notify: true, ..prefix("p/") }).await;
@@ -201,10 +201,21 @@ async fn a_read_of_a_folders_key_and_an_earlier_request_each_bring_a_notificatio
         let response = watching.next().await;
         assert_eq!((response.watch_id, revision(response.header)), (0, now));
     }
-    watching.ask_progress().await;
-    assert_eq!(watching.next().await.watch_id, -1);
-    let now = client.put("elsewhere", "2").await.expect("puts");
-    assert_eq!(revision(watching.next().await.header), now);
+
+    // Only requests in quick succession make a stream eager, so a busy machine may need many rounds.
+    let notified_early = async {
+        loop {
+            let now = client.put("elsewhere", "2").await.expect("puts");
+            watching.ask_progress().await;
+
+            let response = watching.next().await;
+            assert_eq!(revision(response.header), now);
+            if response.watch_id == 0 {
+                return;
+            }
+        }
+    };
+    timeout(SOON, notified_early).await.expect("the stream becomes eager");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -27,8 +27,13 @@ impl World {
             2..=3 if self.is_under_load => self.watchers[watcher].is_stalled = true,
             _ => {
                 self.resume_reading(watcher, connection);
-                let request = HubInput::Request(StreamId(connection.stream), Watcher::progress_request());
-                self.feed_hub(connection.member, request);
+
+                // A repeated request makes the stream eager, so that it also gets early notifications.
+                let requests = if action < 6 { 1 } else { 2 };
+                for _ in 0..requests {
+                    let request = HubInput::Request(StreamId(connection.stream), Watcher::progress_request());
+                    self.feed_hub(connection.member, request);
+                }
                 self.schedule_hub(connection.member);
             }
         }
