@@ -343,7 +343,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "prompt_before_events",
         "a progress notification that was not requested overtakes the events of a watcher that lags",
-        &[Simulator(39, "W7")],
+        &[Simulator(22, "W7")],
         &[instead("watch/early_progress.rs", "watcher.takes_progress(cursor)", "watcher.progress_notify")],
     ),
     mutant(
