@@ -1,7 +1,8 @@
 //! Counts the instructions that one put, guarded Txn, get and watch event take in a running member, in all its threads.
 //!
 //! The member runs under valgrind's callgrind, whose counts do not depend on how busy the machine is. The member's
-//! instructions while idle are measured and subtracted. The database flushes nothing during the measurement.
+//! instructions while idle are measured and subtracted. A row can include flushes and merges of earlier rows'
+//! writes, so compare small differences in the profiles, without the keeper.
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
