@@ -218,7 +218,10 @@ mod tests {
         #[test]
         fn a_response_has_the_same_text_whole_and_in_parts(
             lists in prop::collection::vec(
-                prop::collection::vec(prop_oneof![0..300_usize, JSON_STEP_BYTES_MAX - 20..JSON_STEP_BYTES_MAX + 20], 0..6),
+                prop::collection::vec(
+                    prop_oneof![0..300_usize, JSON_STEP_BYTES_MAX - 20..JSON_STEP_BYTES_MAX + 20],
+                    0..6,
+                ),
                 0..4,
             ),
             part_bytes in prop_oneof![1..9_usize, 1..40_000_usize],
