@@ -54,6 +54,7 @@ pub(super) fn read(
     let has_had_vouched = wal_tag::is_in(disk, "").context(UNREADABLE_ADVICE)? || !database.generations().is_empty();
     let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE_ADVICE)?;
+    evidence.check_origin_without_wal().context("nothing was exported")?;
 
     let scratch_disk = &RealDisk::new(scratch_dir).with_syncs(false);
     scratch_disk.create_dir(SNAP)?;

@@ -161,12 +161,13 @@ impl Bootstrap {
     pub fn check(&self, config: &Config, state: &State) -> Result<()> {
         let own_id = self.identity.member_id;
 
-        // A recovery writes the new cluster id to the identity file first, and then to the log. So the ids differ only
-        // if it was interrupted.
+        // A recovery writes the new cluster id to the identity file first, and then to the log. So the ids differ if
+        // it was interrupted. They also differ if the snapshots are another cluster's.
         if state.cluster_id != 0 && state.cluster_id != self.identity.cluster_id {
             bail!(
                 "a recovery of data directory {0} was interrupted: run `mechi recover --data-dir={0} --new-cluster` \
-                 again",
+                 again. If nobody has run it here, do not: the directory then mixes the files of two clusters, so put \
+                 this member's own back",
                 config.data_dir.display()
             );
         }

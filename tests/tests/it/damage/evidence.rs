@@ -167,6 +167,26 @@ async fn the_wal_of_a_cluster_with_equal_flags_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_export_refuses_the_snapshots_of_a_cluster_with_equal_flags_even_without_a_wal() {
+    let server = Server::mechi(&[SMALL_LOG]).started();
+    let snapshots = server.data_dir().join("member/snap");
+    let other = server.home.join("other");
+    snapshot(&server).await;
+    server.must_stop();
+    fs::rename(&snapshots, &other).expect("moves");
+    fs::remove_dir_all(server.data_dir()).expect("removes");
+
+    server.spawn().expect("starts");
+    put(&server, "key", b"its own".to_vec()).await;
+    server.must_stop();
+    files::copy(&other, &snapshots);
+    export(&server, &["--without-log"]).0.fails_with("founded apart");
+
+    fs::remove_dir_all(wal_dir(&server)).expect("removes");
+    export(&server, &["--allow-loss"]).0.fails_with("founded apart");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_wal_of_another_member_of_the_same_cluster_is_refused() {
     let cluster = Cluster::direct(Kind::Mechi, None, 2, &[]).expect("they start");
     let [own, other] = &cluster.members[..] else { unreachable!("there are two") };

@@ -173,6 +173,18 @@ impl Evidence {
         Ok(newest_revision(&databases).max(self.stray_revision))
     }
 
+    /// Checks that the snapshots and the databases with this member's cluster id belong to the same cluster. Unlike
+    /// [`Evidence::check_origin`], this needs no readable WAL.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if they do not.
+    pub fn check_origin_without_wal(&self) -> Result<(), Fatal> {
+        let databases: Vec<&Database> = self.databases.iter().filter(|database| !database.has_other_id).collect();
+        let witnesses: Vec<&Witness> = self.witnesses(&databases).filter(|witness| witness.founding != 0).collect();
+        check_same_founding(&witnesses)
+    }
+
     /// Checks that the WAL and all other files belong to the same cluster.
     ///
     /// # Errors
@@ -181,11 +193,7 @@ impl Evidence {
     pub fn check_origin(&self, disk: &impl Disk, wal: &Recovered) -> Result<(), Fatal> {
         let databases = self.own_databases(disk, wal)?;
         let witnesses: Vec<&Witness> = self.witnesses(&databases).filter(|witness| witness.founding != 0).collect();
-
-        let Some(first) = witnesses.first() else { return Ok(()) };
-        if let Some(other) = witnesses.iter().find(|other| other.founding != first.founding) {
-            return Err(founded_apart(&first.file, &other.file));
-        }
+        check_same_founding(&witnesses)?;
 
         // If the WAL still begins at index 1 and reaches a witness's index, it must contain the entry from which that
         // witness's founding was computed.
@@ -358,6 +366,14 @@ fn newest_revision(databases: &[&Database]) -> i64 {
     databases.iter().map(|database| database.revision).max().unwrap_or(0)
 }
 
+fn check_same_founding(witnesses: &[&Witness]) -> Result<(), Fatal> {
+    let Some(first) = witnesses.first() else { return Ok(()) };
+    match witnesses.iter().find(|other| other.founding != first.founding) {
+        Some(other) => Err(founded_apart(&first.file, &other.file)),
+        None => Ok(()),
+    }
+}
+
 /// Whether the WAL has the entry from which `founding` was computed.
 fn has_founding(disk: &impl Disk, wal: &Recovered, founding: u32) -> Result<bool, Fatal> {
     wal.has_entry(disk, |entry: &Entry| State::founding_of(entry) == founding)
@@ -381,8 +397,8 @@ fn rolled_back(detail: String) -> Fatal {
 /// The error for two files of different clusters.
 fn founded_apart(one: &str, other: &str) -> Fatal {
     let detail = format!(
-        "{one} and {other} are of two clusters that were founded apart: put this member's own files back. If only the \
-         database is another's, move member/store-v3 out of the data directory"
+        "{one} and {other} are of two clusters that were founded apart: put this member's own files back. If you know \
+         that only the database is another's, move member/store-v3 out of the data directory"
     );
     Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail }
 }
