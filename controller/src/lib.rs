@@ -25,16 +25,18 @@
 //! }
 //!
 //! # tokio::runtime::Runtime::new()?.block_on(async {
-//! // A store in memory, with one pod. For Mechi or etcd, use `kv::Etcd::new(client)`.
+//! // A store in memory, with one pod. For Mechi or etcd, use `kv::Etcd::new` with a `Client` of the crate
+//! // `mechi-client`, and call `format::check` on it first.
 //! let store = Local::new(1);
 //! let objects = Api::new(store.clone());
 //! let now = Time(1_800_000_000);
-//! objects.create(api::read::<Namespace>(br#"{"metadata": {"name": "shop"}}"#, true)?, now).await?;
+//! let is_strict = true;
+//! objects.create(api::read::<Namespace>(br#"{"metadata": {"name": "shop"}}"#, is_strict)?, now).await?;
 //! let pod = br#"{
 //!     "metadata": {"namespace": "shop", "name": "web"},
 //!     "spec": {"containers": [{"name": "web", "image": "web:1"}]}
 //! }"#;
-//! objects.create(api::read::<Pod>(pod, true)?, now).await?;
+//! objects.create(api::read::<Pod>(pod, is_strict)?, now).await?;
 //!
 //! let mut cache = Cache::default();
 //! let mut reflector = Reflector::default();

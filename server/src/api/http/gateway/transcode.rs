@@ -1,9 +1,9 @@
 //! Translates a response to JSON while it arrives, so that a large response never has to be in memory as a whole.
 //!
-//! A field of up to [`JSON_STEP_BYTES_MAX`] is translated whole, by [`json::from_protobuf`]. If a larger field is a nested
-//! message, its fields are translated one by one. If it is of type `bytes`, it is encoded as base64 piece by piece. The
-//! result is the text that `from_protobuf` gives for the whole response, provided that fields come in the order of
-//! their numbers, as the server writes them.
+//! A field of up to [`JSON_STEP_BYTES_MAX`] is translated whole, by [`json::from_protobuf`]. If a larger field is a
+//! nested message, its fields are translated one by one. If it is of type `bytes`, it is encoded as base64 piece by
+//! piece. The result is the text that `from_protobuf` gives for the whole response, provided that fields come in the
+//! order of their numbers, as the server writes them.
 
 use super::json;
 use crate::limits::JSON_STEP_BYTES_MAX;
