@@ -24,6 +24,9 @@ const REQUEST_ELECTION_TIMEOUTS_MAX: u64 = 5;
 
 const MEMBERSHIP_CHANGES: u64 = 3;
 
+/// How often a membership change is repeated if the leader has refused it during a handover that then failed.
+const CHANGE_RETRIES: u64 = 1;
+
 /// The writes that each member gets during a membership change.
 const WRITES_PER_CHANGE: u64 = 8;
 
@@ -81,7 +84,7 @@ pub(super) fn check_membership_changes(world: &mut World) -> Checked {
         if steps.is_empty() {
             break;
         }
-        check_change_succeeds(world, leader, steps)?;
+        check_change_succeeds(world, leader, steps, CHANGE_RETRIES)?;
     }
     Ok(())
 }
@@ -98,9 +101,9 @@ fn choose_change(world: &World, leader: u64, round: u64) -> Vec<Step> {
     followers.take(count).map(Step::Learn).collect()
 }
 
-fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>) -> Checked {
+fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>, retries: u64) -> Checked {
     let leaders_before = world.raft.leader_count();
-    let op = world.issue(PROBE_CLIENT, leader, ClientRequest::Configure(steps));
+    let op = world.issue(PROBE_CLIENT, leader, ClientRequest::Configure(steps.clone()));
 
     // Clients write meanwhile, so that the change is applied together with other entries.
     for _ in 0..WRITES_PER_CHANGE {
@@ -118,10 +121,16 @@ fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>) -> Ch
     let interval = world.options.election_us() / 4;
     wait_until(world, interval, "V3: not settled after a membership change", members_agree)?;
 
+    // A handover can fail: raft does not let a successor campaign before it has applied the last membership change.
+    // The old leader must then accept the change again.
+    let has_new_leader = world.raft.leader_count() > leaders_before;
+    if is_refused && !has_new_leader && retries > 0 {
+        return check_change_succeeds(world, leader, steps, retries - 1);
+    }
+
     // A change of leader excuses a refusal or an unknown outcome. It can happen even without faults, because a
     // throttled leader transfers its leadership.
     let change = world.operation(op);
-    let has_new_leader = world.raft.leader_count() > leaders_before;
     let is_interrupted = has_new_leader && (is_refused || change.outcome == Some(Outcome::Unknown));
     if !change.is_ok() && !is_interrupted {
         return Err(format!("V3: {:?} after healing: {:?}", change.request, change.outcome));
