@@ -83,7 +83,9 @@ impl Prefixes {
             self.buffer = BytesMut::with_capacity(len.max(Self::CHUNK_BYTES));
         }
 
-        response.encode(&mut self.buffer).expect("the buffer grows as needed");
+        // Encode into a slice, because a `BytesMut` calls `memcpy` for each byte of a varint.
+        self.buffer.resize(len, 0);
+        response.encode_raw(&mut &mut self.buffer[..]);
         self.buffer.split().freeze()
     }
 }

@@ -272,11 +272,21 @@ pub fn put_prefix(buffer: &mut impl BufMut, bytes: u64) -> Result<(), Status> {
 /// Encodes a message with its prefix.
 pub fn encode<M: Message>(message: &M) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
-    // Use a `Vec`, because a `BytesMut` would call `memcpy` for each byte of a varint.
     let mut buffer = Vec::with_capacity(PREFIX_BYTES + bytes);
     put_prefix(&mut buffer, bytes as u64)?;
-    message.encode_raw(&mut buffer);
+    put_message(&mut buffer, message, bytes);
     Ok(buffer.into())
+}
+
+/// Appends a message whose encoded size is `bytes`.
+pub fn put_message(buffer: &mut Vec<u8>, message: &impl Message, bytes: usize) {
+    // Encode into a slice, because a growable buffer may call `memcpy` for each byte of a varint.
+    let start = buffer.len();
+    buffer.resize(start + bytes, 0);
+    let mut unwritten = &mut buffer[start..];
+    message.encode_raw(&mut unwritten);
+
+    debug_assert!(unwritten.is_empty(), "`bytes` is the message's size");
 }
 
 /// Encodes a message with its prefix, and appends `value` as the field with the number `field`.

@@ -4,15 +4,12 @@
 use crate::api::grpc::limits::TIMEOUT_DIGITS_MAX;
 use crate::api::grpc::status::Status;
 use crate::member::handle::MemberHandle;
-use crate::telemetry::metrics::grpc::CLIENT_API_VERSION;
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use mechi_core::outcome::Error;
 use std::time::{Duration, Instant};
 
 /// The header that names the compression of messages.
 pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
-const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// The kinds of gRPC calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +33,33 @@ pub struct Metadata {
     pub deadline: Option<Instant>,
 }
 
+/// The first value of each header that [`Metadata`] is read from.
+#[derive(Default)]
+struct KnownHeaders<'a> {
+    timeout: Option<&'a HeaderValue>,
+    encoding: Option<&'a HeaderValue>,
+    api_version: Option<&'a HeaderValue>,
+    has_leader: Option<&'a HeaderValue>,
+}
+
+impl<'a> KnownHeaders<'a> {
+    /// A call has only a few headers, so one pass over them costs less than hashing four names.
+    fn find(headers: &'a HeaderMap) -> Self {
+        let mut known = Self::default();
+        for (name, value) in headers {
+            let field = match name.as_str() {
+                "grpc-timeout" => &mut known.timeout,
+                "grpc-encoding" => &mut known.encoding,
+                "client-api-version" => &mut known.api_version,
+                "hasleader" => &mut known.has_leader,
+                _ => continue,
+            };
+            field.get_or_insert(value);
+        }
+        known
+    }
+}
+
 impl Metadata {
     /// Reads the headers of a call. The clock `now` is read only if the call has a timeout.
     ///
@@ -43,7 +67,9 @@ impl Metadata {
     ///
     /// `grpc-timeout` is malformed, or the compression is unknown. grpc-go refuses both before it reads the message.
     pub fn read(headers: &HeaderMap, now: impl FnOnce() -> Instant) -> Result<Self, Status> {
-        let deadline = match headers.get(TIMEOUT) {
+        let KnownHeaders { timeout, encoding, api_version, has_leader } = KnownHeaders::find(headers);
+
+        let deadline = match timeout {
             None => None,
             Some(value) => {
                 let timeout = parse_timeout(value.as_bytes()).map_err(Status::malformed_timeout)?;
@@ -52,16 +78,15 @@ impl Metadata {
             }
         };
 
-        if let Some(encoding) = headers.get(ENCODING) {
+        if let Some(encoding) = encoding {
             let is_supported = encoding == "gzip" || encoding == "identity";
             if !is_supported {
                 return Err(Status::unsupported_compression(Some(&String::from_utf8_lossy(encoding.as_bytes()))));
             }
         }
 
-        let is_version_valid =
-            headers.get(CLIENT_API_VERSION).is_none_or(|value| std::str::from_utf8(value.as_bytes()).is_ok());
-        let requires_leader = headers.get(HAS_LEADER).is_some_and(|value| value == "true");
+        let is_version_valid = api_version.is_none_or(|value| std::str::from_utf8(value.as_bytes()).is_ok());
+        let requires_leader = has_leader.is_some_and(|value| value == "true");
         Ok(Self { is_version_valid, requires_leader, deadline })
     }
 

@@ -47,29 +47,31 @@ pub type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Error>> + Send>>;
 ///
 /// The response is longer than gRPC allows.
 pub fn encode(header: pb::ResponseHeader, reply: RangeReply) -> Result<Encoded, Status> {
-    let head = pb::RangeResponse { header: Some(header), ..Default::default() }.encode_to_vec();
-    let tail = pb::RangeResponse { more: reply.more, count: reply.count, ..Default::default() }.encode_to_vec();
+    let head = pb::RangeResponse { header: Some(header), ..Default::default() };
+    let tail = pb::RangeResponse { more: reply.more, count: reply.count, ..Default::default() };
 
     match reply.kvs {
         Kvs::Ready(kvs) => encode_whole(&head, &kvs, &tail).map(Encoded::Whole),
         Kvs::Lazy(reader) => {
             let remaining_bytes = reader.framed_bytes();
-            let rest = Rest { chunks: chunks(reader), remaining_bytes, tail: Some(tail.into()) };
-            encode_streamed(&head, rest).map(Encoded::Streamed)
+            let rest = Rest { chunks: chunks(reader), remaining_bytes, tail: Some(tail.encode_to_vec().into()) };
+            encode_streamed(&head.encode_to_vec(), rest).map(Encoded::Streamed)
         }
     }
 }
 
-fn encode_whole(head: &[u8], kvs: &[Bytes], tail: &[u8]) -> Result<Bytes, Status> {
-    let message_bytes = head.len() + framed_bytes(kvs) as usize + tail.len();
+fn encode_whole(head: &pb::RangeResponse, kvs: &[Bytes], tail: &pb::RangeResponse) -> Result<Bytes, Status> {
+    let head_bytes = head.encoded_len();
+    let tail_bytes = tail.encoded_len();
+    let message_bytes = head_bytes + framed_bytes(kvs) as usize + tail_bytes;
     let mut buffer = Vec::with_capacity(mechi_proto::PREFIX_BYTES + message_bytes);
     frame::put_prefix(&mut buffer, message_bytes as u64)?;
 
-    buffer.extend_from_slice(head);
+    frame::put_message(&mut buffer, head, head_bytes);
     for kv in kvs {
         put_kv(&mut buffer, kv);
     }
-    buffer.extend_from_slice(tail);
+    frame::put_message(&mut buffer, tail, tail_bytes);
 
     debug_assert_eq!(buffer.len(), mechi_proto::PREFIX_BYTES + message_bytes, "the prefix has the message's length");
     Ok(buffer.into())

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The header in which etcd's clients send their API version.
-pub const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 /// gRPC's status codes by number.
 const CODES: [&str; 17] = [
