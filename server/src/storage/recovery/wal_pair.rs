@@ -180,10 +180,14 @@ impl Folders<'_> {
         }
 
         let real_owner = wal_tie.map(|tie| format!(" but of {}", tie.other)).unwrap_or_default();
-        let last_wal = data_tie.map(|tie| format!(", {}", tie.other)).unwrap_or_default();
+        let advice = match data_tie {
+            Some(tie) if tie.other == *wal => "mount this member's own WAL there, or put it back".to_owned(),
+            Some(tie) => format!("give the --wal-dir of its last start, {}", tie.other),
+            None => "give the --wal-dir of its last start".to_owned(),
+        };
         bail!(
             "the WAL in {wal} is not that of data directory {data}{real_owner}: with another's WAL this member could \
-             vote twice and forget what it acknowledged; give the --wal-dir of its last start{last_wal}"
+             vote twice and forget what it acknowledged; {advice}"
         )
     }
 
