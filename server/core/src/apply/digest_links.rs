@@ -14,7 +14,7 @@ use crate::types::entry::Entry;
 pub(super) const STATUS_OK: u32 = 0;
 
 /// The checksum of an entry's index, term and data.
-pub(super) fn entry_crc(entry: &Entry) -> u32 {
+pub(crate) fn entry_crc(entry: &Entry) -> u32 {
     let crc = crc32c::crc32c(&entry.index.to_le_bytes());
     let crc = crc32c::crc32c_append(crc, &entry.term.to_le_bytes());
     crc32c::crc32c_append(crc, &entry.data)

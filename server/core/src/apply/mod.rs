@@ -29,6 +29,7 @@ pub mod quota;
 pub mod state;
 pub mod txn;
 
+pub(crate) use digest_links::entry_crc;
 pub use outcomes::{Counts, Outcomes, QuotaEvent};
 
 use crate::auth::{Caller, permit};
@@ -44,7 +45,7 @@ use crate::types::stamp::Stamp;
 use digest_links::{STATUS_OK, link, status_code};
 use dispatch::Dispatcher;
 use mechi_proto::etcdserverpb as pb;
-use mechi_proto::mechipb::Batch;
+use mechi_proto::mechipb::{Batch, EntryFingerprint};
 use state::State;
 
 /// The result of a request. The outer error stops this member; the inner result is the answer for the client.
@@ -79,7 +80,7 @@ pub fn apply(
         return Err(Fatal::Bug(format!("entry {} follows applied entry {}", entry.index, state.applied_index)));
     }
 
-    let entry_crc = digest_links::entry_crc(entry);
+    let entry_crc = entry_crc(entry);
     let mut digest = chain(state.chain_digest, &link(state, entry_crc, STATUS_OK));
 
     // A new leader's first entry is empty, and only advances the applied index.
@@ -102,6 +103,9 @@ pub fn apply(
     state.chain_digest = digest;
     state.applied_index = entry.index;
     state.applied_term = entry.term;
+    if !entry.data.is_empty() {
+        state.last_entry = Some(EntryFingerprint { index: entry.index, term: entry.term, crc: entry_crc });
+    }
 
     // Record the digest at fixed indexes, so that members can compare digests however they group their entries.
     if entry.index.is_multiple_of(DIGEST_EVERY) {

@@ -60,6 +60,9 @@ pub struct State {
     pub applied_index: Index,
     /// The term of the last applied entry.
     pub applied_term: Term,
+    /// The last applied entry that has data, if it is known. A start uses it to recognize the WAL that this state was
+    /// made from. An empty entry would not do, because it is equal in all clusters.
+    pub last_entry: Option<mechipb::EntryFingerprint>,
     /// The chain digest over all applied entries and their outcomes.
     pub chain_digest: u64,
     /// The feature level that every voter supports. It changes only through the log.
@@ -95,6 +98,7 @@ impl State {
             founding: 0,
             applied_index: 0,
             applied_term: 0,
+            last_entry: None,
             chain_digest: 0,
             feature_level: 0,
             downgraded_at: 0,
@@ -142,6 +146,7 @@ impl State {
         mechipb::StateMeta {
             applied_index: self.applied_index,
             applied_term: self.applied_term,
+            last_entry: self.last_entry,
             revision: self.mvcc.revision(),
             compact_revision: self.mvcc.compact_revision(),
             chain_digest: self.chain_digest,
@@ -193,6 +198,7 @@ impl State {
             join_tokens: meta.join_tokens,
             applied_index: meta.applied_index,
             applied_term: meta.applied_term,
+            last_entry: meta.last_entry,
             chain_digest: meta.chain_digest,
             feature_level: meta.feature_level,
             downgraded_at: meta.downgraded_at,

@@ -130,6 +130,18 @@ impl Recovered {
         self.entries.get(place).map(|entry| entry.term)
     }
 
+    /// The entry at `index`, if there is one. An unread entry costs one read of its segment.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Unread::read`] fails.
+    pub fn entry(&self, disk: &impl Disk, index: Index) -> Result<Option<Entry>, Fatal> {
+        match self.entries.binary_search_by_key(&index, |entry| entry.index) {
+            Ok(place) => Ok(Some(self.entries[place].clone())),
+            Err(_) => self.unread.read(disk, index),
+        }
+    }
+
     /// Whether `is_wanted` accepts any entry. It reads the unread entries from disk.
     ///
     /// # Errors

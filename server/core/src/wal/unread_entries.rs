@@ -85,9 +85,24 @@ impl Unread {
 
     /// The term of the entry at `index`, if that entry is still unread.
     pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.place(index).map(|place| place.term)
+    }
+
+    /// Reads the entry at `index`, if it is among the unread entries. It stays among them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Unread::read_next_segment`] fails.
+    pub fn read(&self, disk: &impl Disk, index: Index) -> Result<Option<Entry>, Fatal> {
+        let Some(place) = self.place(index) else { return Ok(None) };
+        let mut only_this = Self { dir: self.dir.clone(), places: [place].into() };
+        Ok(only_this.read_next_segment(disk)?.pop())
+    }
+
+    fn place(&self, index: Index) -> Option<Place> {
         let first = self.places.front()?.index;
-        let place = usize::try_from(index.checked_sub(first)?).ok()?;
-        self.places.get(place).map(|place| place.term)
+        let offset = usize::try_from(index.checked_sub(first)?).ok()?;
+        self.places.get(offset).copied()
     }
 
     /// Forgets the entries up to `index`.
@@ -186,6 +201,11 @@ mod tests {
         }
         drop(wal);
         let (_, mut recovered) = Wal::open(disk.clone(), "wal", options(0), None).unwrap();
+        for index in 0..=21 {
+            let wanted = (1..=20).contains(&index).then(|| entry(index, 1));
+            assert_eq!(recovered.entry(&disk, index).unwrap(), wanted);
+        }
+
         recovered.unread.skip(7);
         assert_eq!(recovered.unread.read_next_segment(&disk).unwrap()[0], entry(8, 1));
     }

@@ -37,6 +37,8 @@ pub(super) const SNAP: &str = "snap";
 
 const UNREADABLE_ADVICE: &str = "check disk, mount and permissions";
 
+const FOREIGN_WAL_ADVICE: &str = "nothing was exported; --without-log ignores the WAL";
+
 /// Computes the state, with its older values in `store`. Adds any remarks for the operator to `notes`.
 pub(super) fn read(
     arguments: &Arguments,
@@ -55,6 +57,10 @@ pub(super) fn read(
     let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE_ADVICE)?;
     evidence.check_origin_without_wal().context("nothing was exported")?;
+    if !arguments.without_log {
+        check_pair(disk, arguments)?;
+        evidence.check_intact_entries(&member).context(FOREIGN_WAL_ADVICE)?;
+    }
 
     let scratch_disk = &RealDisk::new(scratch_dir).with_syncs(false);
     scratch_disk.create_dir(SNAP)?;
@@ -69,7 +75,6 @@ pub(super) fn read(
         return Ok(salvage.load(Some(&newest))?);
     }
 
-    check_pair(disk, arguments)?;
     let reader = Reader { arguments, disk, store, evidence: &evidence, voters: &voters };
     reader.read(&mut salvage, notes)
 }
@@ -113,9 +118,7 @@ impl Reader<'_> {
         let newest = self.newest_snapshot(notes)?;
         let wal = self.open_wal(newest.as_ref());
         if let Ok(wal) = &wal {
-            self.evidence
-                .check_origin(self.disk, wal)
-                .context("nothing was exported; --without-log ignores the WAL")?;
+            self.evidence.check_origin(self.disk, wal).context(FOREIGN_WAL_ADVICE)?;
         }
 
         let from_snapshot = wal.and_then(|wal| {

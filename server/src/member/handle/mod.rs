@@ -450,6 +450,7 @@ impl MemberHandle {
         meta.windows = Vec::new();
         // Also leave out the fields that older versions do not store.
         meta.founding = 0;
+        meta.last_entry = None;
         meta.predecessors = Vec::new();
 
         self.0.metrics.mvcc.hash_duration_seconds.observe(began.elapsed().as_secs_f64());

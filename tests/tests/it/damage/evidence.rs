@@ -161,9 +161,71 @@ async fn the_wal_of_a_cluster_with_equal_flags_is_refused() {
         if !is_killed {
             Harm::Delete.apply(&wal_dir(&server).join("member-tag"));
             assert_refused(&server, "founded apart");
-            export(&server, &["--allow-loss"]).0.fails_with("founded apart");
+            export(&server, &["--allow-loss"]).0.fails_with("are of two clusters");
         }
     }
+}
+
+/// Makes so many puts before and after snapshots that trim the WAL, and stops the member.
+async fn trim_between_puts(server: &Server, puts_before: usize, puts_after: usize) {
+    for n in 0..puts_before {
+        put(server, &format!("before/{n}"), Vec::new()).await;
+    }
+
+    let first_segment = named(&wal_dir(server), ".wal").remove(0);
+    until("the WAL is trimmed", async || {
+        put(server, "trim", Vec::new()).await;
+        snapshot(server).await;
+        !first_segment.exists()
+    })
+    .await;
+
+    for n in 0..puts_after {
+        put(server, &format!("after/{n}"), Vec::new()).await;
+    }
+    server.must_stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_trimmed_segments_of_a_cluster_with_equal_flags_are_refused() {
+    let server = Server::mechi(&[SMALL_LOG, "--unsafe-no-fsync"]).started();
+    let other = server.home.join("other");
+    trim_between_puts(&server, 0, 300).await;
+    fs::rename(wal_dir(&server), &other).expect("moves");
+    fs::remove_dir_all(server.data_dir()).expect("removes");
+
+    // The member's own snapshot and checkpoint lie in the middle of the other WAL, in the same term.
+    server.spawn().expect("starts");
+    trim_between_puts(&server, 100, 5).await;
+    fs::copy(wal_dir(&server).join("member-tag"), other.join("member-tag")).expect("copies");
+    files::copy(&other, &wal_dir(&server));
+
+    assert_refused(&server, "is not the one that the database was made from");
+    export(&server, &[]).0.fails_with("are of two clusters");
+
+    fs::remove_dir_all(server.data_dir().join("member/store-v3")).expect("removes");
+    assert_refused(&server, ".snap was made from");
+
+    // A salvage must not take the rest of a damaged WAL either.
+    let segment = named(&wal_dir(&server), ".wal").pop().expect("a segment");
+    files::flip(&segment, offset_of(&segment, b"after/290"));
+    assert_refused(&server, "is damaged");
+    export(&server, &["--allow-loss"]).0.fails_with("are of two clusters");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_with_the_ids_of_another_cluster_does_not_pass_for_a_peers() {
+    let other = Server::mechi(&[SMALL_LOG, "--initial-cluster-token=other"]).started();
+    snapshot(&other).await;
+    other.must_stop();
+
+    let server = Server::mechi(&[]).started();
+    server.must_stop();
+    fs::remove_dir_all(server.data_dir().join("member/store-v3")).expect("removes");
+    files::copy(&other.data_dir().join("member/snap"), &server.data_dir().join("member/snap"));
+
+    assert_refused(&server, "founded apart");
+    export(&server, &[]).0.fails_with("founded apart");
 }
 
 #[tokio::test(flavor = "multi_thread")]

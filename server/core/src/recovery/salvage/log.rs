@@ -140,6 +140,12 @@ impl<'a, D: Disk> Log<'a, D> {
         lost
     }
 
+    /// The entry at `index`, if it is intact.
+    pub(super) fn entry(&self, index: Index) -> Result<Option<Entry>, Fatal> {
+        let Some(place) = self.places.get(&index) else { return Ok(None) };
+        Ok(self.read_entries(&[*place])?.pop())
+    }
+
     /// Passes the intact entries with an index in `after + 1..=last` to `visit`. Each call gets a non-empty run of
     /// consecutive entries, and the runs ascend.
     pub(super) fn visit(

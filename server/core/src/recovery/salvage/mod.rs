@@ -16,9 +16,10 @@
 
 // In reading order.
 mod inputs;
-mod wal_evidence;
 mod wire_search;
 mod log;
+mod witness;
+mod wal_evidence;
 mod intact_copies;
 mod base_state;
 mod inferred;
@@ -163,10 +164,13 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     }
 
     /// Whether the WAL and the member's other files belong to different clusters.
-    ///
-    /// Only the WAL's first entries identify its cluster. The WAL is therefore read as if there were no snapshot, since
-    /// the reader may drop the entries that a snapshot covers.
     fn is_wal_foreign(&self) -> bool {
+        if self.evidence.check_intact_entries(&self.member).is_err() {
+            return true;
+        }
+
+        // The founding comes from the WAL's first entries. The WAL is therefore read as if there were no snapshot,
+        // since the reader may drop the entries that a snapshot covers.
         let Damaged { disk, wal: dir, .. } = self.member;
         let memory_bytes = 0;
         let recovered = inspect::recovered(disk, dir, None, memory_bytes);

@@ -71,6 +71,11 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         let last = if takes_uncommitted { log.last } else { log.commit.min(log.last) };
         self.replay_across_losses(&mut partial, last)?;
 
+        // The entry that has set the cluster's id may be lost.
+        if partial.state.cluster_id == 0 {
+            partial.state.cluster_id = self.member.cluster_id;
+        }
+
         if log.is_end_lost || self.evidence.may_lack_end(&partial.state, log.last) {
             partial.losses.push(Loss::End(partial.state.applied_index.max(log.last)));
         }

@@ -6,12 +6,15 @@
 //! An export runs the same checks.
 //!
 //! Two clusters that were started with the same flags have the same id. So clusters are told apart by their *founding*,
-//! a number that is computed from one of the cluster's first entries; see [`State::founding_of`].
+//! a number that is computed from one of the cluster's first entries; see [`State::founding_of`]. A trimmed WAL no
+//! longer has that entry. So each state also records the checksum of its last entry, which the WAL must agree with.
 //!
 //! Invariant: a member applies only entries that are durable in its own WAL. So neither a killed process nor a power
 //! cut can make these checks fail.
 
 use super::inputs::{Damaged, Remains};
+use super::log::{BitFlips, Log};
+use super::witness::{Witness, check_same_founding, founded_apart, rolled_back};
 use crate::apply::state::State;
 use crate::disk::{self, Disk, join, own_files, sectors};
 use crate::outcome::Fatal;
@@ -22,10 +25,9 @@ use crate::store::Store;
 use crate::store::carve::{Carved, Layout, Newest};
 use crate::store::catalog::Catalog;
 use crate::store::checkpoint::Checkpoint;
+use crate::types::Index;
 use crate::types::entry::Entry;
-use crate::types::{Index, Term};
 use crate::wal::{Recovered, inspect};
-use mechi_proto::mechipb::StateMeta;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
@@ -44,23 +46,13 @@ pub struct Evidence {
     member_id: u64,
     /// One witness for each manifest.
     snapshots: Vec<Witness>,
+    /// A manifest whose ids show that it is another cluster's.
+    foreign_snapshot: Option<String>,
     databases: Vec<Database>,
     /// The newest revision in a *stray* chunk, which is one that no intact manifest lists; or 0.
     stray_revision: i64,
     /// Whether the file `vouched` is damaged or missing.
     lacks_vouched: bool,
-}
-
-/// A checkpoint or a manifest, as proof that the WAL once contained a certain entry. Unknown numbers are 0.
-#[derive(Debug)]
-struct Witness {
-    /// The file's name in messages.
-    file: String,
-    /// The index of the last applied entry.
-    index: Index,
-    /// The term of the last applied entry.
-    term: Term,
-    founding: u32,
 }
 
 /// What one database shows.
@@ -107,6 +99,9 @@ impl Evidence {
             let witness = match snapshot::read_manifest(disk, &file) {
                 Ok(manifest) => {
                     listed_chunks.extend(manifest.chunks.iter().map(chunk::Chunk::name));
+                    if has_foreign_ids(&manifest, member) {
+                        self.foreign_snapshot = Some(file.clone());
+                    }
                     self.witness_of(file, &manifest)
                 }
                 Err(Fatal::TooOld { .. }) => continue,
@@ -114,7 +109,7 @@ impl Evidence {
                 Err(_) => {
                     let index =
                         Index::from_str_radix(&name[..16], 16).expect("a manifest's name begins with its index");
-                    Witness { file, index, term: 0, founding: 0 }
+                    Witness { file, index, ..Witness::default() }
                 }
             };
             self.snapshots.push(witness);
@@ -133,7 +128,7 @@ impl Evidence {
     }
 
     /// Makes the witness for a manifest. A snapshot from a peer may legitimately be ahead of the WAL, so its witness
-    /// keeps only the founding, and no index or term.
+    /// has no index or term that the WAL must reach.
     fn witness_of(&self, file: String, manifest: &Manifest) -> Witness {
         let witness = Witness::new(file, &manifest.meta);
         if self.is_own_snapshot(manifest) { witness } else { Witness { index: 0, term: 0, ..witness } }
@@ -180,9 +175,20 @@ impl Evidence {
     ///
     /// [`Fatal::Corrupt`] if they do not.
     pub fn check_origin_without_wal(&self) -> Result<(), Fatal> {
-        let databases: Vec<&Database> = self.databases.iter().filter(|database| !database.has_other_id).collect();
-        let witnesses: Vec<&Witness> = self.witnesses(&databases).filter(|witness| witness.founding != 0).collect();
-        check_same_founding(&witnesses)
+        self.check_same_cluster(&self.databases_with_own_id())
+    }
+
+    /// Checks that the snapshots and databases were made from the intact entries of a WAL that may be damaged.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if they were made from other entries.
+    pub fn check_intact_entries(&self, member: &Damaged<'_, impl Disk>) -> Result<(), Fatal> {
+        let log = Log::scan(member.disk, member.wal, BitFlips::CountAsDamage);
+        for witness in self.witnesses(&self.databases_with_own_id()) {
+            witness.check_fingerprint(|index| log.entry(index))?;
+        }
+        Ok(())
     }
 
     /// Checks that the WAL and all other files belong to the same cluster.
@@ -192,20 +198,36 @@ impl Evidence {
     /// [`Fatal::Corrupt`] if they do not.
     pub fn check_origin(&self, disk: &impl Disk, wal: &Recovered) -> Result<(), Fatal> {
         let databases = self.own_databases(disk, wal)?;
-        let witnesses: Vec<&Witness> = self.witnesses(&databases).filter(|witness| witness.founding != 0).collect();
-        check_same_founding(&witnesses)?;
+        self.check_same_cluster(&databases)?;
 
         // If the WAL still begins at index 1 and reaches a witness's index, it must contain the entry from which that
         // witness's founding was computed.
-        if wal.first_index > 1 {
-            return Ok(());
-        }
-        if let Some(witness) = witnesses.iter().find(|witness| (1..=wal.last_index).contains(&witness.index))
+        let is_reached = |witness: &&Witness| witness.founding != 0 && (1..=wal.last_index).contains(&witness.index);
+        if wal.first_index <= 1
+            && let Some(witness) = self.witnesses(&databases).find(is_reached)
             && !has_founding(disk, wal, witness.founding)?
         {
             return Err(founded_apart("the WAL", &witness.file));
         }
+
+        for witness in self.witnesses(&databases) {
+            witness.check_fingerprint(|index| wal.entry(disk, index))?;
+        }
         Ok(())
+    }
+
+    /// Checks that the member's identity, its snapshots and `databases` belong to the same cluster.
+    fn check_same_cluster(&self, databases: &[&Database]) -> Result<(), Fatal> {
+        if let Some(file) = &self.foreign_snapshot {
+            return Err(founded_apart("the member's identity", file));
+        }
+
+        let witnesses: Vec<&Witness> = self.witnesses(databases).filter(|witness| witness.founding != 0).collect();
+        check_same_founding(&witnesses)
+    }
+
+    fn databases_with_own_id(&self) -> Vec<&Database> {
+        self.databases.iter().filter(|database| !database.has_other_id).collect()
     }
 
     /// Like [`catch_up`], but also checks that the replay reaches the newest revision found in any other file.
@@ -285,29 +307,6 @@ impl Evidence {
     }
 }
 
-impl Witness {
-    fn new(file: String, meta: &StateMeta) -> Self {
-        Self { file, index: meta.applied_index, term: meta.applied_term, founding: meta.founding }
-    }
-
-    /// Checks that the WAL contains, or once contained, this witness's last applied entry.
-    fn check_entry(&self, wal: &Recovered) -> Result<(), Fatal> {
-        let Self { file, index, term, .. } = self;
-        let (last_index, last_term) = wal.last_logged;
-        if *index > last_index {
-            return Err(rolled_back(format!("it ends at entry {last_index}, but {file} has entry {index}")));
-        }
-
-        // If the entry has been trimmed, we can check only that its term is not above the term of the last entry.
-        let found_term = wal.term_at(*index).unwrap_or(last_term.min(*term));
-        if *term != 0 && found_term != *term {
-            let detail = format!("its entry {index} has term {found_term}, but that of {file} has term {term}");
-            return Err(rolled_back(detail));
-        }
-        Ok(())
-    }
-}
-
 impl Database {
     fn read(database: &impl Remains, cluster_id: u64, reading: Reading) -> Result<Self, Fatal> {
         let mut found = Self { checkpoint: None, has_other_id: false, revision: 0 };
@@ -366,12 +365,14 @@ fn newest_revision(databases: &[&Database]) -> i64 {
     databases.iter().map(|database| database.revision).max().unwrap_or(0)
 }
 
-fn check_same_founding(witnesses: &[&Witness]) -> Result<(), Fatal> {
-    let Some(first) = witnesses.first() else { return Ok(()) };
-    match witnesses.iter().find(|other| other.founding != first.founding) {
-        Some(other) => Err(founded_apart(&first.file, &other.file)),
-        None => Ok(()),
-    }
+/// Whether the ids in a `manifest` prove that it is not the `member`'s. Another cluster id alone does not: recovering a
+/// cluster changes the cluster's id, but keeps the member's.
+fn has_foreign_ids<D>(manifest: &Manifest, member: &Damaged<'_, D>) -> bool {
+    let meta = &manifest.meta;
+    let are_ids_known = member.member_id != 0 && member.cluster_id != 0 && meta.cluster_id != 0;
+    let names_member =
+        manifest.author == member.member_id || meta.members.iter().any(|listed| listed.id == member.member_id);
+    are_ids_known && meta.cluster_id != member.cluster_id && !names_member
 }
 
 /// Whether the WAL has the entry from which `founding` was computed.
@@ -387,18 +388,4 @@ fn unless_lost<T>(read: io::Result<T>, file: &str) -> Result<Option<T>, Fatal> {
         Err(error) if GONE.contains(&error.kind()) || sectors::is_unreadable(&error) => Ok(None),
         read => read.map(Some).map_err(disk::fatal(format!("read {file}"))),
     }
-}
-
-/// The error for a WAL that lacks entries whose effects are in another file.
-fn rolled_back(detail: String) -> Fatal {
-    Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail: format!("{detail}, as in an old copy") }
-}
-
-/// The error for two files of different clusters.
-fn founded_apart(one: &str, other: &str) -> Fatal {
-    let detail = format!(
-        "{one} and {other} are of two clusters that were founded apart: put this member's own files back. If you know \
-         that only the database is another's, move member/store-v3 out of the data directory"
-    );
-    Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail }
 }
