@@ -25,8 +25,7 @@
 //! }
 //!
 //! # tokio::runtime::Runtime::new()?.block_on(async {
-//! // A store in memory, with one pod. For Mechi or etcd, use `kv::Etcd::new` with a `Client` of the crate
-//! // `mechi-client`, and call `format::check` on it first.
+//! // A store in memory, with one pod.
 //! let store = Local::new(1);
 //! let objects = Api::new(store.clone());
 //! let now = Time(1_800_000_000);
@@ -77,6 +76,24 @@
 //! }
 //!
 //! assert_eq!(objects.get::<Pod>("shop", "web").await?.metadata.labels["team"], "shop");
+//! # anyhow::Ok(()) })?;
+//! # anyhow::Ok(())
+//! ```
+//!
+//! To run it on Mechi or etcd, replace `Local::new(1)` by the following store. Your program then depends on
+//! `mechi-controller` and `mechi-client`, which both do without their default features here, and on `tokio`. The
+//! examples also use `anyhow`.
+//!
+//! ```no_run
+//! use mechi_client::{Client, Config};
+//! use mechi_controller::{format, kv::Etcd};
+//!
+//! # tokio::runtime::Runtime::new()?.block_on(async {
+//! // A member without a leader then ends the watch, so that the cache does not go stale unnoticed.
+//! let config = Config::new(["127.0.0.1:2379"]).require_leader();
+//!
+//! let store = Etcd::new(Client::connect(config).await?);
+//! format::check(&store).await?;
 //! # anyhow::Ok(()) })?;
 //! # anyhow::Ok(())
 //! ```

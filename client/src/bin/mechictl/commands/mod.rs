@@ -5,9 +5,10 @@
 //! 1. A variant of [`Action`].
 //! 2. A `Command` with its flags and help in `cli/`, which `MECHICTL` in `cli/table.rs` lists.
 //! 3. A function here, and its arm in [`run`]. `compaction.rs` is a short example. Only `Session::print` follows
-//!    `--write-out`; a command that prints with `say!` must match on `session.printer.format` itself.
+//!    `--write-out`; a command that prints with `say!` must match on `session.printer.format`, a `printers::Format`.
 //! 4. Its name in `TASKS` in `cli/usage.rs`, which groups the commands in the help.
 //! 5. An arm in `abbreviates` in `cli/find.rs`, if its name makes an older command's abbreviation ambiguous.
+//! 6. A line in `client/README.md`, one in `CHANGELOG.md`, and a test in `tests/tests/it/mechictl/`.
 
 mod alarm;
 mod auth;
