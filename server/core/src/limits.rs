@@ -456,9 +456,9 @@ pub const SWEEP_SLICES_MAX: usize = 500;
 /// large value.
 pub const AGING_RECORD_BYTES_MIN: u32 = 1 << 10;
 
-/// The least time for which a large value stays in memory after its write. If unread, it is evicted within twice that
-/// time.
-pub const UNREAD_VALUE_AGE: Duration = Duration::from_secs(5);
+/// The least time for which a value stays in memory after a read has loaded it. Without a further read, it is evicted
+/// within twice that time.
+pub const LOADED_VALUE_AGE: Duration = Duration::from_secs(5);
 
 /// The least time for which a large value stays in memory after a read.
 pub const READ_VALUE_AGE: Duration = Duration::from_secs(600);

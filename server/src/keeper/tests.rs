@@ -190,7 +190,7 @@ fn value(key: u32, bytes: usize) -> Vec<u8> {
 }
 
 fn policy(limit: u64, flush_age: Duration) -> Policy {
-    Policy { budget: MemoryBudget { limit }, flush_age, value_ages: [NEVER; 2], ..Policy::default() }
+    Policy { budget: MemoryBudget { limit }, flush_age, value_ages: [NEVER; 3], ..Policy::default() }
 }
 
 fn open(dir: &Path) -> SledStore {
@@ -344,7 +344,7 @@ fn a_start_loads_no_value_and_a_list_caches_what_it_reads_up_to_the_budget() {
 
 #[test]
 fn large_values_leave_memory_unless_they_are_read() {
-    let policy = Policy { value_ages: [Duration::from_millis(1), NEVER], ..policy(1 << 30, AT_ONCE) };
+    let policy = Policy { value_ages: [Duration::ZERO, Duration::from_millis(1), NEVER], ..policy(1 << 30, AT_ONCE) };
     let kept = Kept::over(tempfile::tempdir().unwrap(), State::empty(), Catalog::new(SIZES), policy);
     let cold_keys = |kept: &Kept| kept.state.read().mvcc.cold_keys();
     (0..50).for_each(|key| kept.put(key, 4_000));

@@ -9,7 +9,8 @@
 //!
 //! Keys carry no timestamps, so a queue ages in *rounds*. A round counts the keys in the queue, waits for the queue's
 //! minimum age, and then visits that many keys from the front. Each visited key has thus been queued for at least the
-//! minimum age.
+//! minimum age. Written values have no minimum age, so that a burst of writes leaves no peak of memory. Their round
+//! waits only until they are flushed, and watchers have received them.
 
 use super::pacing::{Pause, SliceSize};
 use super::usage::Usage;
@@ -30,10 +31,10 @@ pub(super) struct Caching {
     is_evicting: bool,
     /// The revision up to which history is evicted.
     history_evicted_through: i64,
-    rounds: [Round; 2],
+    rounds: [Round; Queue::ALL.len()],
     /// For each queue, how many keys the current eviction has yet to visit; `None` while it is still evicting the
     /// oldest values. We cannot simply run until the queues are empty, because unflushed keys are queued again.
-    keys_to_drain: Option<[usize; 2]>,
+    keys_to_drain: Option<[usize; Queue::ALL.len()]>,
     slice_size: SliceSize,
     pub(super) pause: Pause,
 }
@@ -95,7 +96,7 @@ impl Caching {
             unevictable_bytes: 0,
             is_evicting: false,
             history_evicted_through: 0,
-            rounds: [Round::default(); 2],
+            rounds: [Round::default(); Queue::ALL.len()],
             keys_to_drain: None,
             slice_size: SliceSize::new(policy.slice_keys),
             pause: Pause::default(),
@@ -105,13 +106,13 @@ impl Caching {
     /// Whether no value will leave memory soon.
     pub(super) fn is_at_rest(&self, host: &impl Host) -> bool {
         let mvcc = &host.state().mvcc;
-        self.history_evicted_through >= mvcc.flushed() && mvcc.queued(Queue::Unread) == 0
+        let has_unread_values = mvcc.queued(Queue::Written) > 0 || mvcc.queued(Queue::Loaded) > 0;
+        self.history_evicted_through >= mvcc.flushed() && !has_unread_values
     }
 
     /// Evicts one slice of history. Returns false if there was none to evict.
     fn evict_history(&mut self, host: &impl Host) -> bool {
-        // Synced watchers may still need the previous values of the changes that they have not received.
-        let through = host.dispatched().min(host.state().mvcc.flushed());
+        let through = evictable_through(host);
         if self.history_evicted_through >= through {
             return false;
         }
@@ -185,6 +186,9 @@ impl Caching {
         if now < round.began + age {
             return false;
         }
+        if queue == Queue::Written && round.revision > evictable_through(host) {
+            return false;
+        }
 
         let key_count = round.keys_left.min(self.slice_size.keys());
         let keeps_read_values = true;
@@ -206,4 +210,10 @@ impl Caching {
             result
         })
     }
+}
+
+/// The revision up to which changes are flushed, and synced watchers have received them. For a later change, these
+/// watchers may still need the value and the previous value.
+fn evictable_through(host: &impl Host) -> i64 {
+    host.dispatched().min(host.state().mvcc.flushed())
 }

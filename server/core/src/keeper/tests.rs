@@ -23,6 +23,7 @@ struct Member {
     store: MemStore,
     now: Cell<Duration>,
     oldest_view: Cell<i64>,
+    dispatched: Cell<i64>,
     log_bytes: Cell<u64>,
     free_bytes: Cell<u64>,
     ballast_bytes: Cell<u64>,
@@ -38,6 +39,7 @@ fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
         store: MemStore::default(),
         now: Cell::default(),
         oldest_view: Cell::new(i64::MAX),
+        dispatched: Cell::new(i64::MAX),
         log_bytes: Cell::new(0),
         free_bytes: Cell::new(free_bytes),
         ballast_bytes: Cell::new(0),
@@ -104,7 +106,7 @@ impl Host for Member {
     }
 
     fn dispatched(&self) -> i64 {
-        i64::MAX
+        self.dispatched.get()
     }
 
     fn wal_bytes(&self) -> u64 {
@@ -268,4 +270,19 @@ fn a_snapshot_for_a_peer_loses_its_compacted_revisions_without_a_further_entry()
     member.run_seconds(&mut keeper, 3);
     assert_eq!(keeper.snapshot_index(), 21);
     assert_eq!(keeper.snapshots()[0].tally.records, 1);
+}
+
+#[test]
+fn an_unread_large_value_leaves_memory_once_it_is_flushed_and_dispatched() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    let cold_keys = || member.state.borrow().mvcc.cold_keys();
+    member.dispatched.set(1);
+    member.apply(|mvcc| mvcc.write().put(b"large", &[7; 2_000], 0));
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!(member.state.borrow().mvcc.flushed(), 2);
+    assert_eq!(cold_keys(), 0, "watchers still need the value");
+
+    member.dispatched.set(2);
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!(cold_keys(), 1);
 }

@@ -6,8 +6,8 @@
 //! - A version that a newer one has replaced is evicted at once ([`Mvcc::evict_history`]). A cursor in the revision log
 //!   finds these versions.
 //! - A large value, or a value that a read has loaded, stays only while clients read it ([`Mvcc::age`]). Its key passes
-//!   through two queues, as in the second-chance algorithm: a read only sets a bit in the record, and a key whose bit
-//!   is set is queued again instead of being evicted.
+//!   through queues, as in the second-chance algorithm: a read only sets a bit in the record, and a key whose bit is
+//!   set is queued again instead of being evicted.
 //! - While memory is above the budget, all other values are evicted, oldest first ([`Mvcc::evict`]). A cursor in the
 //!   database's records finds them.
 //!
@@ -34,15 +34,17 @@ const SAVED_BYTES_MIN: u64 = 64;
 /// The queues of keys whose values stay only while clients read them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queue {
-    /// Values that no client has read since they were written or loaded.
-    Unread,
+    /// Values that no client has read since they were written.
+    Written,
+    /// Values that no client has read again since they were loaded from the database.
+    Loaded,
     /// Values that a client has read since they were written or loaded.
     Read,
 }
 
 impl Queue {
-    /// Both queues, in the order in which their values are evicted.
-    pub const ALL: [Self; 2] = [Self::Unread, Self::Read];
+    /// All queues, in the order in which their values are evicted.
+    pub const ALL: [Self; 3] = [Self::Written, Self::Loaded, Self::Read];
 }
 
 /// The cursors and queues of eviction.
@@ -56,8 +58,8 @@ pub(super) struct Cache {
     /// The number of keys whose newest value is not in memory.
     pub(super) cold_keys: u64,
     /// The keys of each [`Queue`], as records without a value.
-    queues: [VecDeque<Record>; 2],
-    /// The memory that both queues take.
+    queues: [VecDeque<Record>; Queue::ALL.len()],
+    /// The memory that all queues take.
     queued_bytes: u64,
 }
 
@@ -147,7 +149,7 @@ impl Mvcc {
     ///
     /// There are two exceptions. If `keeps_read_values` is set, a value that a client has read since it was queued
     /// moves to [`Queue::Read`]. Otherwise, a value that is not flushed or is above revision `through` goes to
-    /// [`Queue::Unread`].
+    /// [`Queue::Written`].
     pub fn age(&mut self, queue: Queue, count: usize, through: i64, keeps_read_values: bool) {
         let through = through.min(self.flushed);
         for _ in 0..count {
@@ -166,7 +168,7 @@ impl Mvcc {
                 if was_read && keeps_read_values {
                     next_queue = Some(Queue::Read);
                 } else if latest.main > through {
-                    next_queue = Some(Queue::Unread);
+                    next_queue = Some(Queue::Written);
                 } else {
                     return Some(latest);
                 }
@@ -209,7 +211,7 @@ impl Mvcc {
         self.record_bytes = self.record_bytes - allocated_bytes(&stub) + allocated_bytes(record);
         self.log.replace(revision, record, resident);
         if !was_queued {
-            self.cache.enqueue(Queue::Unread, stub);
+            self.cache.enqueue(Queue::Loaded, stub);
         }
     }
 

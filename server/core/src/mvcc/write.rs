@@ -137,7 +137,7 @@ impl Mvcc {
         }
 
         if joins_queue {
-            self.cache.enqueue(Queue::Unread, Record::key_only(change.key()));
+            self.cache.enqueue(Queue::Written, Record::key_only(change.key()));
         }
         self.log.push(change, garbage);
         self.trim_log(TRIM_PER_CHANGE);
