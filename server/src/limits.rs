@@ -503,6 +503,9 @@ pub const PEER_STREAMS_MAX: u32 = 1_024;
 /// The offer of a snapshot is repeated whenever this much time passes without a request from its receiver.
 pub const PEER_OFFER_REPEAT: Duration = Duration::from_millis(250);
 
+/// How long a member declines a snapshot that did not fit on its disk, before it tries that snapshot again.
+pub const PEER_FULL_DISK_PAUSE: Duration = Duration::from_secs(10);
+
 /// Snapshot offers to one member that may wait for an earlier offer to end; further offers fail at once.
 pub const PEER_OFFERS_MAX: usize = 4;
 

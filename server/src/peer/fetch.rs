@@ -16,7 +16,7 @@ use super::pull::{Puller, Start};
 use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
 use crate::fatal::end_process;
-use crate::limits::PEER_MANIFEST_BYTES_MAX;
+use crate::limits::{PEER_FULL_DISK_PAUSE, PEER_MANIFEST_BYTES_MAX};
 use crate::storage::pinned_files::PART;
 use crate::storage::recovery::folder::{self, STORE_DIR};
 use crate::storage::space;
@@ -44,6 +44,13 @@ pub(super) struct Offer {
     pub(super) from: MemberId,
     pub(super) index: Index,
     pub(super) term: Term,
+}
+
+/// A snapshot that did not fit on the disk. Raft offers it again with each heartbeat, and each fetch would write its
+/// manifest and two log lines. So the member declines it without a fetch for a while.
+struct Unfit {
+    offer: Offer,
+    retry_at: Instant,
 }
 
 /// The reason why a snapshot was not fetched.
@@ -98,6 +105,7 @@ impl From<io::Error> for FetchError {
 /// Fetches the most recently offered snapshot whenever an offer arrives, until the member stops.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut wanted = shared.wanted.subscribe();
+    let mut unfit: Option<Unfit> = None;
     loop {
         tokio::select! {
             biased;
@@ -109,7 +117,16 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let Some(offer) = offer else { continue };
         let Some(member) = shared.member(offer.from) else { continue };
         let is_needed = (shared.config.applied)() < offer.index;
-        let ok = !is_needed || fetch_and_report(&shared, &member, &offer).await;
+        let is_paused = unfit.as_ref().is_some_and(|unfit| unfit.offer == offer && Instant::now() < unfit.retry_at);
+
+        let mut ok = !is_needed;
+        if is_needed && !is_paused {
+            let fetched = fetch_and_report(&shared, &member, &offer).await;
+            if let Err(FetchError::Full(_)) = fetched {
+                unfit = Some(Unfit { offer: offer.clone(), retry_at: Instant::now() + PEER_FULL_DISK_PAUSE });
+            }
+            ok = fetched.is_ok();
+        }
 
         // Queue the answer now, before this member stops to install the snapshot. If there is no connection, the answer
         // is lost, and the sender repeats its offer.
@@ -125,8 +142,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Fetches one snapshot, and reports the result to the log and the metrics. Returns whether the snapshot is complete.
-async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
+/// Fetches one snapshot, and reports the result to the log and the metrics.
+async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> Result<(), FetchError> {
     let Offer { index, term, .. } = *offer;
     let metrics = &shared.config.metrics;
     let label = [member.label.as_str()];
@@ -145,7 +162,7 @@ async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) 
             let seconds = began.elapsed().as_secs_f64();
             metrics.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(seconds);
             metrics.snap_db_save_total_duration_seconds.observe(seconds);
-            true
+            Ok(())
         }
         Err(FetchError::Unsynced(error)) => end_process(&error),
         Err(error) => {
@@ -154,7 +171,7 @@ async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) 
             if let FetchError::Full(_) = error {
                 fetch.remove_files().await;
             }
-            false
+            Err(error)
         }
     }
 }

@@ -250,6 +250,28 @@ fn a_full_disk_refuses_a_snapshot_and_keeps_no_part_of_it() {
     assert_eq!((b.rest(), names(b.dir.path())), (vec![], vec![]));
 }
 
+#[test]
+fn a_snapshot_that_does_not_fit_is_fetched_once_in_each_pause_and_another_one_at_once() {
+    let ends = cluster(2, |config| config.reserve_bytes = u64::MAX);
+    let (a, b) = (&ends[0], &ends[1]);
+    let label = b.peers.shared.member(a.id).unwrap().label.clone();
+    let fetches = || b.peers.shared.config.metrics.snapshot_receive_failures.with_label_values(&[label.as_str()]).get();
+
+    let began = std::time::Instant::now();
+    let manifest = snapshot(a.dir.path(), 10, 2, &[1, 2]);
+    for _ in 0..20 {
+        offer(a, b, &manifest);
+        assert_eq!(a.next(), Heard::Sent(b.id, false));
+    }
+    let pauses = began.elapsed().as_secs() / crate::limits::PEER_FULL_DISK_PAUSE.as_secs();
+    let before = fetches();
+    assert!((1..=pauses + 1).contains(&before), "{before} fetches");
+
+    offer(a, b, &snapshot(a.dir.path(), 11, 2, &[1]));
+    assert_eq!(a.next(), Heard::Sent(b.id, false));
+    assert!(fetches() > before);
+}
+
 /// A member that sends a manifest, and then parts with wrong checksums.
 #[derive(Clone)]
 struct Liar {
