@@ -120,13 +120,18 @@ impl Site {
                 let key = format!("rewritten/{}", n % keys);
                 loop {
                     let put = client.put(key.clone(), value.clone()).await;
+                    // A member with a smaller disk may stay behind until the data is deleted.
+                    if put.is_err() {
+                        client = self.at_leader().await;
+                    }
                     if put.is_err() || count % between_compactions == 0 {
                         until("a compaction", async || compact(&mut client).await).await;
                     }
                     if put.is_ok() {
                         break;
                     }
-                    until("growth returns", async || self.put_after_disarming(writer % MEMBERS).await).await;
+                    until("growth returns", async || self.put_after_disarming(self.cluster.leader().await?).await)
+                        .await;
                 }
             }
         };
