@@ -2,8 +2,8 @@
 //!
 //! A new command needs:
 //!
-//! 1. A variant of [`Action`].
-//! 2. A `Command` with its flags and help in `cli/`, which `MECHICTL` in `cli/table.rs` lists.
+//! 1. A variant of [`Action`], in `cli/command.rs`.
+//! 2. A `Command` with its flags and help in `cli/extensions.rs`, which `MECHICTL` in `cli/table.rs` lists.
 //! 3. A function here, and its arm in [`run`]. `compaction.rs` is a short example. Only `Session::print` follows
 //!    `--write-out`; a command that prints with `say!` must match on `session.printer.format`, a `printers::Format`.
 //! 4. Its name in `TASKS` in `cli/usage.rs`, which groups the commands in the help.
