@@ -235,20 +235,27 @@ async fn a_client_that_reads_gets_the_same_responses_beside_its_own_unread_strea
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_kernel_holds_little_for_a_frozen_watcher() {
-    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+/// Watches `prefix` on a connection with large windows, which nothing polls afterwards. Returns the client's port, and
+/// what keeps the connection open.
+async fn frozen_watcher(server: &Server, prefix: &'static str) -> (u16, impl Sized + use<>) {
     let socket = TcpStream::connect(server.endpoint()).await.expect("connects");
     let port = socket.local_addr().expect("it is bound").port();
     let mut builder = h2::client::Builder::new();
     builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
     let (send, mut connection) = builder.handshake::<_, Bytes>(socket).await.expect("speaks HTTP/2");
-    let watch = async { call(&send, "Watch/Watch", &wire::create(wire::prefix("large/"))).await.await };
-    // Nothing polls the connection after this.
-    let _watch = tokio::select! {
+
+    let watch = async { call(&send, "Watch/Watch", &wire::create(wire::prefix(prefix))).await.await };
+    let watch = tokio::select! {
         watch = watch => watch.expect("begins"),
         ended = &mut connection => panic!("{ended:?}"),
     };
+    (port, (send, connection, watch))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_kernel_holds_little_for_a_frozen_watcher() {
+    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+    let (port, _connection) = frozen_watcher(&server, "large/").await;
     wire::counts(&server.endpoint(), "etcd_debugging_mvcc_watcher_total", 1.0).await;
 
     fill_large(&server).await;
@@ -299,6 +306,7 @@ mod long {
     async fn a_member_in_192_mib_serves_a_steady_load_beside_unread_responses_and_watches() {
         const KEYS: u64 = 30_000;
         const WRITERS: u64 = 10;
+        const FROZEN_WATCHERS: usize = 500;
         let group = match MemoryGroup::make("unread", 192 << 20) {
             Ok(group) => group,
             Err(error) => return oracle::skip(&format!("no memory cgroup can be created: {error:#}")),
@@ -312,6 +320,7 @@ mod long {
         let mut kept = revision(client.get("none").await.expect("reads").header);
         for minute in 0..size::scaled(1, 3) {
             // The member closes some of them, so each minute has new ones.
+            let _frozen = join_all((0..FROZEN_WATCHERS).map(|_| frozen_watcher(&server, "key/"))).await;
             let watch = wire::create(wire::prefix("key/"));
             let _floods = (flood(&server, "KV/Range", &get()).await, flood(&server, "Watch/Watch", &watch).await);
             let write = async |writer: u64| {
