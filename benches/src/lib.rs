@@ -1,6 +1,7 @@
 //! Measures Mechi and etcd. `README.md` describes the programs and how to read their results.
 
 pub mod arguments;
+pub mod callgrind;
 pub mod chart;
 pub mod control;
 pub mod load;

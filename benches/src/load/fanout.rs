@@ -3,6 +3,7 @@
 
 use super::calls::Listener;
 use super::connection::{Connection, Method, frame};
+use super::drive::Extent;
 use super::limits::{DRAIN_MAX, FANOUT_AHEAD};
 use super::pool::{Pool, on_this_thread};
 use super::report::{Mark, Report, histogram};
@@ -117,11 +118,13 @@ pub fn create(key: &str, id: usize) -> Bytes {
 /// Watches one key and writes it for a time. An operation is one event that one watcher receives; its latency counts
 /// from the start of the put.
 ///
+/// With a count of puts, each put waits until all watchers have the previous one, so every run sends the same messages.
+///
 /// - Errors: a failed request, and a missing, duplicate or reordered event.
 pub fn fan_out(
     endpoint: &str,
     watchers: Watchers,
-    (warm, measure): (Duration, Duration),
+    extent: Extent,
     value_bytes: usize,
     server_cpu: &dyn Fn() -> Duration,
 ) -> Result<Report> {
@@ -153,12 +156,20 @@ pub fn fan_out(
         let mut puts = Puts::new(Keys::One, value_bytes);
         let begun = Instant::now();
         let mut begin = None;
-        while begun.elapsed() < warm + measure {
+        let (warm, ahead_max) = match extent {
+            Extent::Time(warm, _) => (warm, FANOUT_AHEAD),
+            Extent::Count(_) => (Duration::ZERO, 1),
+        };
+        let is_over = || match extent {
+            Extent::Time(warm, measure) => begun.elapsed() >= warm + measure,
+            Extent::Count(puts) => tracker.borrow().puts.len() as u64 >= puts,
+        };
+        while !is_over() {
             if begin.is_none() && begun.elapsed() >= warm {
                 begin = Some(Mark::now(tracker.borrow().events, server_cpu));
                 tracker.borrow_mut().latency.reset();
             }
-            let ahead = |tracker: &Tracker| tracker.puts.len() - tracker.complete < FANOUT_AHEAD;
+            let ahead = |tracker: &Tracker| tracker.puts.len() - tracker.complete < ahead_max;
             let room = pool.wait_for(&changed, |_| ahead(&tracker.borrow()));
             tokio::time::timeout(DRAIN_MAX, room).await.context("watchers do not receive events")??;
             tracker.borrow_mut().puts.push((Instant::now(), 0));
@@ -167,11 +178,14 @@ pub fn fan_out(
             let first = first.unwrap_or(written + 1 - count);
             ensure!(written == first + count - 1, "another client writes: revision {written}");
         }
-        let end = Mark::now(tracker.borrow().events, server_cpu);
+        let mut end = Mark::now(tracker.borrow().events, server_cpu);
         let all = pool.wait_for(&changed, |_| tracker.borrow().complete == tracker.borrow().puts.len());
         if tokio::time::timeout(DRAIN_MAX, all).await.is_err() {
             let tracker = tracker.borrow();
             bail!("only {} of {} puts reached all watchers", tracker.complete, tracker.puts.len());
+        }
+        if matches!(extent, Extent::Count(_)) {
+            end = Mark::now(tracker.borrow().events, server_cpu);
         }
         let latency = std::mem::replace(&mut tracker.borrow_mut().latency, histogram());
         Ok(begin.context("the run was shorter than its warm-up")?.report(end, latency))

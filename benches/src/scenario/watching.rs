@@ -1,6 +1,7 @@
 //! The throughput of watch events and lease keep-alives, and the memory of idle watchers.
 
 use super::{Sample, Setting};
+use crate::load::drive::Extent;
 use crate::load::fanout::{Watchers, fan_out, idle};
 use crate::load::lease::keep_alives;
 use crate::load::work::VALUE_BYTES;
@@ -17,7 +18,7 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 fn watched(setting: &Setting, kind: Kind, watchers: Watchers, metric: &str) -> Result<Vec<Sample>> {
     let servers = Servers::start(&setting.programs, kind, 1, &[])?;
-    let time = (setting.scale.warm, setting.scale.measure);
+    let time = Extent::Time(setting.scale.warm, setting.scale.measure);
     let report = fan_out(&servers.leader()[0], watchers, time, VALUE_BYTES, &|| servers.cpu())?;
     Ok(vec![Sample::rate(metric, &report)])
 }
