@@ -250,9 +250,11 @@ impl Http2 {
         let is_streaming = self.is_streaming;
         let call = self.call(stream)?;
         let client = call.client;
-        let partial = std::mem::take(&mut call.partial);
-        let joined = if partial.is_empty() { None } else { Some([&partial[..], payload].concat()) };
-        let mut data = joined.as_deref().unwrap_or(payload);
+        let mut partial = std::mem::take(&mut call.partial);
+        if !partial.is_empty() {
+            partial.extend_from_slice(payload);
+        }
+        let mut data = if partial.is_empty() { payload } else { &partial };
         ensure!(data.len() <= RESPONSE_BYTES_MAX, "a response of more than {RESPONSE_BYTES_MAX} bytes");
         call.taken += payload.len() as u32;
         let taken = call.taken;
@@ -270,7 +272,8 @@ impl Http2 {
             data = rest;
         }
         if !data.is_empty() {
-            let data = data.to_vec();
+            // A large message must not be copied again for each of its frames.
+            let data = if data.len() == partial.len() { partial } else { data.to_vec() };
             self.call(stream)?.partial = data;
         }
         Ok(())
