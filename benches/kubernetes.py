@@ -1,6 +1,6 @@
 """Compares stores through a real kube-apiserver: consistent lists, creates, and the delay of watch events.
 
-python3 benches/kubernetes.py KUBE_APISERVER target/release/mechi ETCD [--members 3] [--rounds 3]
+python3 benches/kubernetes.py KUBE_APISERVER target/release/mechi ETCD [--members 3] [--rounds 3] [--periodic]
 
 It needs Python and openssl. The stores take turns, and each figure is the median of the rounds.
 """
@@ -17,6 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -25,16 +26,21 @@ from apiserver import cpu_ms
 
 MAPS, SECRETS = "/api/v1/namespaces/default/configmaps", "/api/v1/secrets"
 CREATES, LISTS, START_SECONDS, SETTLE_SECONDS = 1_000, 100, 120, 3
+PERIOD_SECONDS = 8
+PERIODS = 3
+PUTS_PER_SECOND = 100
 
 
 class Api:
-    def __init__(self, port: int, authority: Path) -> None:
+    def __init__(self, port: int, authority: Path, store: str = "") -> None:
         self.port, self.authority = port, authority
+        # The address of the store's first member.
+        self.store = store
         tls = ssl.create_default_context(cafile=authority)
         self.connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=START_SECONDS)
 
     def other(self) -> "Api":
-        return Api(self.port, self.authority)
+        return Api(self.port, self.authority, self.store)
 
     def __call__(self, path: str, body: Any = None) -> http.client.HTTPResponse:
         headers = {"Authorization": "Bearer admin", "Content-Type": "application/json"}
@@ -90,7 +96,7 @@ def control_plane(apiserver: Path, store: Path, members: int) -> Iterator[tuple[
                 break
             time.sleep(0.5)
         time.sleep(SETTLE_SECONDS)
-        yield Api(port, Path(home, "api.crt")), ids
+        yield Api(port, Path(home, "api.crt"), urls["m0"][0].removeprefix("http://")), ids
 
 
 def measure_creates(api: Api, ids: list[int]) -> dict[str, float]:
@@ -146,18 +152,71 @@ def measure_lists(api: Api) -> dict[str, float]:
     }
 
 
+def cached_resources(api: Api) -> list[str]:
+    """The paths of all resources that have a watch cache."""
+    groups = [f"/apis/{group['preferredVersion']['groupVersion']}" for group in json.load(api("/apis"))["groups"]]
+    return [
+        f"{group}/{resource['name']}"
+        for group in ["/api/v1", *groups]
+        for resource in json.load(api(group))["resources"]
+        if "watch" in resource["verbs"] and resource["name"] != "events"
+    ]
+
+
+def measure_periodic_lists(api: Api, ids: list[int]) -> dict[str, float]:
+    """Lists each resource once in a period, while another client of the store advances its revision."""
+    paths = cached_resources(api)
+    store = http.client.HTTPConnection(api.store, timeout=START_SECONDS)
+    start = time.monotonic()
+
+    def write() -> None:
+        for n in range((1 + PERIODS) * PERIOD_SECONDS * PUTS_PER_SECOND):
+            time.sleep(max(0, start + n / PUTS_PER_SECOND - time.monotonic()))
+            store.request("POST", "/v3/kv/put", json.dumps({"key": "eA=="}))
+            if "header" not in json.load(store.getresponse()):
+                raise OSError("a put has failed")
+
+    def list_all(period: int) -> list[float]:
+        times = []
+        for n, path in enumerate(paths):
+            began = time.monotonic()
+            api(f"{path}?labelSelector=absent").read()
+            times.append(time.monotonic() - began)
+            time.sleep(max(0, start + (period + (n + 1) / len(paths)) * PERIOD_SECONDS - time.monotonic()))
+        return times
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        # The first period warms up.
+        list_all(0)
+        before = [cpu_ms(one) for one in ids]
+        times = [took for period in range(PERIODS) for took in list_all(1 + period)]
+        own, *members = [(cpu_ms(one) - was) / PERIODS / PERIOD_SECONDS for one, was in zip(ids, before, strict=True)]
+        writer.result()
+
+    return {
+        "CPU of the API server with periodic lists, ms/s": own,
+        "CPU of all members with periodic lists, ms/s": sum(members),
+        "periodic list, median ms": 1e3 * statistics.median(times),
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("apiserver", type=Path)
     parser.add_argument("stores", type=Path, nargs="+")
     parser.add_argument("--members", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--periodic", action="store_true", help="measure the cost of periodic lists instead")
     arguments = parser.parse_args()
     results: dict[Path, list[dict[str, float]]] = {store: [] for store in arguments.stores}
     for store in arguments.stores * arguments.rounds:
         with control_plane(arguments.apiserver, store, arguments.members) as (api, ids):
-            results[store].append(measure_creates(api, ids) | measure_lists(api))
-    print("| |", *(f"{store.name} |" for store in results), "\n| --- |" + " ---: |" * len(results))
+            if arguments.periodic:
+                results[store].append(measure_periodic_lists(api, ids))
+            else:
+                results[store].append(measure_creates(api, ids) | measure_lists(api))
+    print("| |", *(f"{store} |" for store in results), "\n| --- |" + " ---: |" * len(results))
     for name in results[arguments.stores[0]][0]:
         print(f"| {name} |", *(f"{statistics.median(it[name] for it in own):.2f} |" for own in results.values()))
 
