@@ -2,11 +2,13 @@
 
 pub mod arguments;
 pub mod callgrind;
+mod ceiling;
 pub mod chart;
 pub mod control;
 pub mod load;
 pub mod machine;
 pub mod metrics;
+pub mod objects;
 pub mod outage;
 pub mod plot;
 pub mod process;

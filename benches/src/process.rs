@@ -26,6 +26,47 @@ fn cpu_of(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis((user + system) * 1_000 / TICKS_PER_SECOND))
 }
 
+/// A thread of a process.
+pub struct Thread {
+    /// Its name, which Linux cuts to 15 bytes.
+    pub name: String,
+    /// Its CPU time (user and system) so far.
+    pub cpu: Duration,
+}
+
+/// The running threads of a process, by their ids.
+pub fn threads(pid: u32) -> Result<BTreeMap<u32, Thread>> {
+    let mut threads = BTreeMap::new();
+    for task in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let task = task?;
+        let read = |file| fs::read_to_string(task.path().join(file));
+        // The thread may have ended.
+        let (Ok(name), Ok(schedstat)) = (read("comm"), read("schedstat")) else { continue };
+
+        let (nanoseconds, _) = schedstat.split_once(' ').context("an unknown form of schedstat")?;
+        let thread = Thread { name: name.trim_end().to_owned(), cpu: Duration::from_nanos(nanoseconds.parse()?) };
+        threads.insert(task.file_name().to_string_lossy().parse()?, thread);
+    }
+    Ok(threads)
+}
+
+/// Drops all files below a folder from the page cache. No process may have them mapped.
+pub fn uncache(folder: &Path) -> Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            uncache(&path)?;
+        } else if path.is_file() {
+            // The kernel does not drop dirty pages.
+            let file = fs::File::open(&path)?;
+            file.sync_data()?;
+            #[cfg(target_os = "linux")]
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
+}
+
 /// The bytes that a process has read from disks so far.
 pub fn disk_reads(pid: u32) -> Result<u64> {
     let io = fs::read_to_string(format!("/proc/{pid}/io")).with_context(|| format!("process {pid}"))?;

@@ -12,6 +12,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
+/// The name in the results of a second build of Mechi, with which the first is compared.
+pub const BASELINE: &str = "baseline";
+
 /// One scenario with one server in one round.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
@@ -19,7 +22,7 @@ pub struct Run {
     pub round: usize,
     /// The scenario's name.
     pub scenario: String,
-    /// `etcd` or `mechi`.
+    /// `etcd`, `mechi` or [`BASELINE`].
     pub server: String,
     /// The machine's load averages before the run.
     pub load_average: [f64; 3],
@@ -44,6 +47,10 @@ pub struct Results {
     pub etcd: String,
     /// Mechi's version.
     pub mechi: String,
+    /// The version of the baseline, if there is one.
+    pub baseline: Option<String>,
+    /// The pods of the scenario `objects`, if it has run.
+    pub pods: Option<u64>,
     /// The commit of the working directory; empty outside a repository.
     pub commit: String,
     /// The rate of the open loop, in puts per second.
@@ -71,12 +78,11 @@ impl Run {
     pub fn measure(
         round: usize,
         scenario: &str,
-        kind: Kind,
+        server: &str,
         client: &str,
         measure: impl FnOnce() -> Result<Vec<Sample>>,
     ) -> Result<Self> {
-        let server = server(kind);
-        print!("  {round} {scenario:<14} {server:<6}");
+        print!("  {round} {scenario:<14} {server:<8}");
 
         let load_average = process::load_average();
         let ticks = CpuTicks::now()?;
@@ -113,6 +119,8 @@ impl Results {
             machine: machine::describe(),
             etcd: programs.etcd_version.clone(),
             mechi: programs.mechi_version.clone(),
+            baseline: None,
+            pods: None,
             commit: machine::commit(),
             half_rate: None,
             runs: Vec::new(),
@@ -127,6 +135,7 @@ impl Results {
         let before: Results = serde_json::from_str(&text).with_context(|| format!("parse {}", path.display()))?;
         let same = before.etcd == now.etcd && before.mechi == now.mechi && before.machine == now.machine;
         ensure!(same, "{} was measured with other programs or on another machine", path.display());
+        ensure!(before.baseline == now.baseline, "{} was measured with another --baseline", path.display());
         Ok(before)
     }
 
@@ -182,6 +191,8 @@ mod tests {
             machine: "m".into(),
             etcd: "3.5.1".into(),
             mechi: "0.1".into(),
+            baseline: None,
+            pods: None,
             commit: "c".into(),
             half_rate: None,
             runs: vec![run(1, "etcd", 1.0), run(1, "mechi", 4.0), run(2, "mechi", 5.0)],
@@ -199,6 +210,8 @@ mod tests {
         assert!(again.has(1, "put_1", "etcd") && !again.has(2, "put_1", "etcd"));
         let values: Vec<f64> = again.samples("put_1", "mechi").iter().map(|sample| sample.value).collect();
         assert_eq!(values, [4.0, 5.0]);
+        let other = Results { baseline: Some("0.3.0".into()), ..results.clone() };
+        Results::resume(&path, &other).expect_err("another baseline");
         let other = Results { etcd: "3.6.0".into(), ..results };
         Results::resume(&path, &other).expect_err("another version of etcd");
     }

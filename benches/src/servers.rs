@@ -92,6 +92,12 @@ impl Servers {
         vec![self.cluster.members[self.leader].endpoint()]
     }
 
+    /// The leader's process id. Fails if another member leads than at the start.
+    pub fn leader_pid(&self) -> Result<u32> {
+        ensure!(on_this_thread(self.cluster.leader())? == self.leader, "the leader has changed");
+        self.cluster.members[self.leader].pid().context("the leader has ended")
+    }
+
     /// The client addresses of all members.
     pub fn endpoints(&self) -> Vec<String> {
         self.cluster.members.iter().map(|member| member.endpoint()).collect()

@@ -1,7 +1,8 @@
 //! Writes a comparison as Markdown tables.
 
+use crate::ceiling;
 use crate::metrics::{METRICS, Metric};
-use crate::results::{Results, median};
+use crate::results::{BASELINE, Results, median};
 use crate::scenario::Sample;
 use std::fmt::Write;
 
@@ -40,6 +41,9 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
     if let Some(rate) = results.half_rate {
         writeln!(page, "- Half of etcd's maximum on three members: {rate:.0} puts/s")?;
     }
+    if let Some(pods) = results.pods {
+        writeln!(page, "- Kubernetes' objects: those of {pods} pods")?;
+    }
     writeln!(page, "\n| what | unit | etcd | Mechi | times better |")?;
     writeln!(page, "| --- | --- | --- | --- | --- |")?;
     for metric in METRICS {
@@ -74,6 +78,30 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
             row.etcd.text(|sample| sample.client_us),
             row.mechi.text(|sample| sample.client_us),
         )?;
+    }
+    baseline_section(page, results)?;
+    ceiling::section(page, results)
+}
+
+/// Appends the comparison with another build of Mechi, if there is one.
+fn baseline_section(page: &mut String, results: &Results) -> std::fmt::Result {
+    let Some(version) = &results.baseline else { return Ok(()) };
+    writeln!(page, "\n## Mechi beside its baseline\n\n- Baseline: {version}\n")?;
+    writeln!(page, "| what | unit | baseline | Mechi | times better | times less CPU |")?;
+    writeln!(page, "| --- | --- | --- | --- | --- | --- |")?;
+
+    let value = |sample: &Sample| Some(sample.value);
+    let cpu = |sample: &Sample| sample.server_us;
+    let bold = |ratio: f64| if ratio.is_finite() { format!("**{}**", number(ratio)) } else { String::new() };
+    for metric in METRICS {
+        let baseline = Column(results.samples(metric.name, BASELINE));
+        let mechi = Column(results.samples(metric.name, "mechi"));
+        let Some((before, after)) = baseline.median(value).zip(mechi.median(value)) else { continue };
+
+        let ratio = bold(metric.ratio(before, after));
+        let cpu_ratio = baseline.median(cpu).zip(mechi.median(cpu)).map(|(before, after)| bold(before / after));
+        let cells = [baseline.text(value), mechi.text(value), ratio, cpu_ratio.unwrap_or_default()];
+        writeln!(page, "| {} | {} | {} |", metric.title, metric.unit, cells.join(" | "))?;
     }
     Ok(())
 }
@@ -182,6 +210,8 @@ mod tests {
             machine: "m".into(),
             etcd: "etcd Version: 3.5.1".into(),
             mechi: "M".into(),
+            baseline: Some("B".into()),
+            pods: None,
             commit: "c".into(),
             half_rate: Some(5_000.0),
             runs: vec![
@@ -191,6 +221,7 @@ mod tests {
                 run(2, "mechi", "put_3", 40_000.0, Some(20.0)),
                 run(3, "etcd", "put_3", 10_000.0, Some(100.0)),
                 run(3, "mechi", "put_3", 28_000.0, Some(25.0)),
+                run(2, BASELINE, "put_3", 14_000.0, Some(75.0)),
                 run(1, "etcd", "failover", 1_200.0, None),
             ],
         };
@@ -200,7 +231,9 @@ mod tests {
                      **2.80** |";
         let second = "| puts, three members, 256 clients | 100 (90.0 to 110) | 25.0 (20.0 to 30.0) | **4.00** | 2.00 (2.00 to \
                       2.00) | 2.00 (2.00 to 2.00) |";
-        assert_eq!(rows, [first, second]);
+        let third = "| puts, three members, 256 clients | 1/s | 14,000 | 28,000 (20,000 to 40,000) | **2.00** | \
+                     **3.00** |";
+        assert_eq!(rows, [first, second, third]);
         assert!(page.contains("| 1,200 |  |  |\n"), "a figure of one server has no ratio:\n{page}");
         assert!(page.contains("1.0 to 3.0, median 2.0"), "{page}");
     }

@@ -1,15 +1,17 @@
-//! Compares Mechi with etcd.
+//! Compares Mechi with etcd, and optionally with another build of Mechi.
 //!
-//! Each scenario starts fresh servers of one kind and then of the other; the next round swaps the order. If steal time
-//! disturbs either run, both are repeated. After each scenario the program writes `DIR/results.json`, the table
+//! Each scenario starts fresh servers of each program in turn; the next round reverses the order. If steal time
+//! disturbs one run, all are repeated. After each scenario the program writes `DIR/results.json`, the table
 //! `DIR/RESULTS.md` and the chart, so `--resume` can continue an interrupted comparison.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use mechi_benches::arguments::BothPrograms;
-use mechi_benches::results::{Results, Run, median, order, server};
+use mechi_benches::load::limits::PODS_MAX;
+use mechi_benches::results::{BASELINE, Results, Run, median, server};
 use mechi_benches::scenario::{LONG, SCENARIOS, Scale, Scenario, Setting};
+use mechi_benches::servers::Programs;
 use mechi_benches::steal::{STEAL_PERCENT_MAX, repeat_until_undisturbed};
 use mechi_benches::{chart, process, table};
 use mechi_harness::arguments;
@@ -26,10 +28,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Options {
     #[command(flatten)]
     programs: BothPrograms,
+    /// Another build of Mechi, which runs in the same rounds and gets a table of its own
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
     /// Rounds; each runs all scenarios once with each server, in about 12 minutes on two cores
     #[arg(long, value_name = "N", default_value = "5", value_parser = arguments::rounds())]
     rounds: usize,
-    /// Run only these scenarios, listed below [default: all but quiet, steady, steady_5 and huge]
+    /// Run only these scenarios, listed below [default: all but quiet, steady, steady_5, objects and huge]
     #[arg(
         long,
         value_name = "NAME,...",
@@ -38,6 +43,10 @@ struct Options {
         hide_possible_values = true
     )]
     only: Vec<String>,
+    /// Pods of the scenario objects
+    #[arg(long, value_name = "N", default_value_t = Scale::FULL.pods)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=PODS_MAX))]
+    pods: u64,
     /// Write results.json, RESULTS.md and the plots into this folder
     #[arg(long, value_name = "DIR", default_value = "target/compare")]
     out: PathBuf,
@@ -69,43 +78,70 @@ fn names() -> impl Iterator<Item = &'static str> {
     SCENARIOS.iter().map(|scenario| scenario.name)
 }
 
+/// One of the compared servers.
+struct Contender {
+    /// Its name in the results.
+    name: &'static str,
+    kind: Kind,
+    programs: Programs,
+}
+
+/// The servers in the order of the odd rounds.
+fn contenders(options: &Options, programs: &Programs, baseline: Option<Programs>) -> Vec<Contender> {
+    let of_kind = |kind| Contender { name: server(kind), kind, programs: programs.clone() };
+
+    let mut contenders = Vec::new();
+    if !options.without_etcd {
+        contenders.push(of_kind(Kind::Etcd));
+    }
+    contenders.push(of_kind(Kind::Mechi));
+    if let Some(programs) = baseline {
+        contenders.push(Contender { name: BASELINE, kind: Kind::Mechi, programs });
+    }
+    contenders
+}
+
 fn main() -> Result<()> {
     let options = mechi_text::arguments::parse::<Options>();
     let programs = options.programs.find()?;
+    let baseline = options.baseline.clone().map(|path| Programs::find(programs.etcd.clone(), path)).transpose()?;
     let scenarios: Vec<&Scenario> =
         SCENARIOS.iter().filter(|scenario| is_selected(&options.only, scenario.name)).collect();
+
     std::fs::create_dir_all(&options.out)?;
     let path = options.out.join("results.json");
-    let fresh = Results::begin(&programs);
+    let mut fresh = Results::begin(&programs);
+    fresh.baseline = baseline.as_ref().map(|programs| programs.mechi_version.clone());
     let mut results = if options.resume { Results::resume(&path, &fresh)? } else { fresh };
+    if is_selected(&options.only, "objects") {
+        let pods = *results.pods.get_or_insert(options.pods);
+        ensure!(pods == options.pods, "{} was measured with --pods {pods}", path.display());
+    }
 
-    let steal_percent_max = if options.keep_disturbed { f64::INFINITY } else { STEAL_PERCENT_MAX };
+    let mut contenders = contenders(&options, &programs, baseline);
     let begun = Instant::now();
-    let mut runs_left = options.rounds * scenarios.len() * 2;
+    let mut runs_left = options.rounds * scenarios.len() * contenders.len();
     let mut runs_done = 0;
 
     for round in 1..=options.rounds {
         println!("round {round} of {}; load average {:?}", options.rounds, process::load_average());
         for scenario in &scenarios {
-            let mut kinds = order(round).to_vec();
-            runs_left -= kinds.len();
-            kinds.retain(|kind| !results.has(round, scenario.name, server(*kind)));
-            if options.without_etcd {
-                kinds.retain(|kind| *kind != Kind::Etcd);
-            }
-            if kinds.is_empty() {
+            runs_left -= contenders.len();
+            let due: Vec<&Contender> =
+                contenders.iter().filter(|contender| !results.has(round, scenario.name, contender.name)).collect();
+            if due.is_empty() {
                 continue;
             }
 
-            let setting = Setting { programs: programs.clone(), scale: Scale::FULL, half_rate: results.half_rate };
-            results.runs.extend(measure(round, scenario, &setting, &kinds, steal_percent_max)?);
+            results.runs.extend(measure(&options, round, scenario, &due, results.half_rate)?);
             learn_half_rate(&mut results, round);
             write(&results, &options.out, &path)?;
 
-            runs_done += kinds.len();
+            runs_done += due.len();
             let minutes = begun.elapsed().as_secs_f64() / 60.0 / runs_done as f64 * runs_left as f64;
             println!("    {runs_left} runs left, about {minutes:.0} minutes");
         }
+        contenders.reverse();
     }
 
     println!("\n{}", table::page(&results));
@@ -113,17 +149,23 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Runs a scenario with each kind of server, until one attempt is undisturbed for all of them.
+/// Runs a scenario with each server, until one attempt is undisturbed for all of them.
 fn measure(
+    options: &Options,
     round: usize,
     scenario: &Scenario,
-    setting: &Setting,
-    kinds: &[Kind],
-    steal_percent_max: f64,
+    contenders: &[&Contender],
+    half_rate: Option<f64>,
 ) -> Result<Vec<Run>> {
-    let run = |kind: &Kind| Run::measure(round, scenario.name, *kind, "load", || (scenario.run)(setting, *kind));
+    let scale = Scale { pods: options.pods, ..Scale::FULL };
+    let run = |contender: &&Contender| {
+        let setting = Setting { programs: contender.programs.clone(), scale, half_rate };
+        Run::measure(round, scenario.name, contender.name, "load", || (scenario.run)(&setting, contender.kind))
+    };
+
+    let steal_percent_max = if options.keep_disturbed { f64::INFINITY } else { STEAL_PERCENT_MAX };
     let highest_steal = |runs: &Vec<Run>| runs.iter().filter_map(|run| run.steal_percent).fold(0.0, f64::max);
-    repeat_until_undisturbed(steal_percent_max, || kinds.iter().map(run).collect(), highest_steal)
+    repeat_until_undisturbed(steal_percent_max, || contenders.iter().map(run).collect(), highest_steal)
 }
 
 /// Sets the rate of the open loop after etcd's puts of the first round. All rounds use it.

@@ -8,7 +8,7 @@ use mechi_benches::control::limits::SIZE_MAX;
 use mechi_benches::control::scenario::{self, Setting};
 use mechi_benches::control::{SCENARIOS, Scale, page};
 use mechi_benches::process;
-use mechi_benches::results::{Results, Run, order};
+use mechi_benches::results::{Results, Run, order, server};
 use mechi_harness::{arguments, oracle};
 use std::path::PathBuf;
 
@@ -77,7 +77,7 @@ fn main() -> Result<()> {
                     let members: usize = members.parse().context("a number of members")?;
                     let scenario = format!("{name}_{members}");
                     let measure = || scenario::run(&setting, name, kind, members);
-                    results.runs.push(Run::measure(round, &scenario, kind, "mechi-control", measure)?);
+                    results.runs.push(Run::measure(round, &scenario, server(kind), "mechi-control", measure)?);
                     results.save(&options.out.join("control.json"))?;
                     std::fs::write(options.out.join("CONTROL.md"), page::page(&results))?;
                 }

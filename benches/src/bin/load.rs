@@ -12,7 +12,7 @@ use mechi_benches::load::lease::keep_alives;
 use mechi_benches::load::limits::{IN_FLIGHT_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MIN};
 use mechi_benches::load::report::Report;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
-use mechi_benches::{process, table};
+use mechi_benches::{objects, process, table};
 use mechi_harness::arguments::time;
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ struct Options {
     /// Operation
     #[arg(long, default_value = "put")]
     work: Kind,
-    /// Number of keys that random puts and gets choose from
+    /// Number of keys that random puts and gets choose from; for objects, the number of pods
     #[arg(long, value_name = "N", default_value = "100000", value_parser = keys())]
     keys: u64,
     /// Bytes of each value, at most 16000
@@ -77,6 +77,8 @@ enum Kind {
     Sget,
     /// Renewals of one lease on each stream, at the first endpoint and in a closed loop
     Lease,
+    /// The writes of kube-apiserver for --keys pods, with compactions, at the first endpoint; only for an empty store
+    Objects,
 }
 
 fn main() -> Result<()> {
@@ -95,6 +97,7 @@ fn main() -> Result<()> {
             let streams = (options.shape.connections, options.shape.streams);
             keep_alives(&options.endpoints[0], streams, (WARM, options.seconds), &|| cpu(&options))?
         }
+        Kind::Objects => objects::populate(&options.endpoints[0], keys, &|| cpu(&options), || Ok(()))?.0,
         Kind::Get | Kind::Sget => {
             let fill = Puts::new(Keys::New(0), value_bytes);
             closed(&options.endpoints, Shape::MANY, Extent::Count(keys), fill, &|| Duration::ZERO).context("fill")?;

@@ -41,3 +41,6 @@ pub const RATE_MIN: f64 = 0.1;
 
 /// The highest rate of an open loop, in operations per second: more than two cores can start.
 pub const RATE_MAX: f64 = 1_000_000.0;
+
+/// Pods of a generated cluster. More would exceed the servers' quota.
+pub const PODS_MAX: u64 = 200_000;

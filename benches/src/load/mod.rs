@@ -11,6 +11,7 @@ pub mod limits;
 pub mod library;
 pub mod list;
 pub mod pool;
+pub mod prefix_watch;
 pub mod report;
 pub mod wire;
 pub mod work;

@@ -57,7 +57,12 @@ fn digits(place: &mut [u8], mut number: u64) {
 
 /// The `range_end` of all keys.
 pub fn prefix_end() -> Bytes {
-    let mut end = PREFIX.as_bytes().to_vec();
+    range_end(PREFIX)
+}
+
+/// The `range_end` of the keys with a prefix.
+pub fn range_end(prefix: &str) -> Bytes {
+    let mut end = prefix.as_bytes().to_vec();
     *end.last_mut().expect("the prefix is not empty") += 1;
     end.into()
 }

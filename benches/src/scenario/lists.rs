@@ -9,6 +9,7 @@ use crate::load::work::key;
 use crate::process::{self, Memory};
 use crate::servers::Servers;
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use mechi_harness::process::Kind;
 use mechi_proto::etcdserverpb as pb;
 use std::time::{Duration, Instant};
@@ -79,10 +80,15 @@ fn memory(name: &str, memory: Memory) -> Vec<Sample> {
 /// Restarts the only member; returns the time and CPU time from the start of its process to the first linearizable
 /// read.
 pub(super) fn restart(servers: &mut Servers) -> Result<(Duration, Duration)> {
+    restart_and_read(servers, key(0).into())
+}
+
+/// Like [`restart`], but reads this key.
+pub(super) fn restart_and_read(servers: &mut Servers, key: Bytes) -> Result<(Duration, Duration)> {
     let began = Instant::now();
     servers.cluster.spawn_only(0)?;
     let member = &servers.cluster.members[0];
-    let request = frame(&pb::RangeRequest { key: key(0).into(), ..Default::default() });
+    let request = frame(&pb::RangeRequest { key, ..Default::default() });
     let took = on_this_thread(async {
         let read = async || {
             let mut connection = Connection::open(&member.endpoint()).await?;

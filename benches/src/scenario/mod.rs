@@ -2,7 +2,9 @@
 
 mod lists;
 mod neighbour;
+mod objects;
 mod quiet;
+mod threads;
 mod throughput;
 mod single;
 mod storage;
@@ -29,7 +31,7 @@ pub struct Scale {
     pub measure: Duration,
     /// Keys for random overwrites and gets.
     pub spread: u64,
-    /// Keys of the scenarios whose name has `300k`.
+    /// Keys of the scenarios whose name has `300k`, and writes of the scenario `threads`.
     pub some_keys: u64,
     /// Keys of the scenario `million`.
     pub many_keys: u64,
@@ -38,6 +40,8 @@ pub struct Scale {
     /// Keys of the steady load, and the length of one of its minutes.
     pub objects: u64,
     pub minute: Duration,
+    /// Pods of the scenario `objects`.
+    pub pods: u64,
     /// Values of 4 KiB in the scenario `gibibyte`.
     pub large_values: u64,
     /// Keys of the scenario `huge`, and the memory of its cgroup.
@@ -63,6 +67,7 @@ impl Scale {
         settle: Duration::from_secs(15),
         objects: 30_000,
         minute: Duration::from_secs(60),
+        pods: 100_000,
         large_values: 1 << 18,
         huge_keys: 5_000_000,
         huge_memory: Some(2 << 30),
@@ -83,6 +88,7 @@ impl Scale {
         settle: Duration::ZERO,
         objects: 100,
         minute: Duration::from_millis(200),
+        pods: 12,
         large_values: 300,
         huge_keys: 2_000,
         huge_memory: None,
@@ -150,6 +156,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "put_3_all", run: throughput::put_3_all },
     Scenario { name: "txn_1", run: throughput::txn_1 },
     Scenario { name: "txn_3", run: throughput::txn_3 },
+    Scenario { name: "threads", run: threads::threads },
     Scenario { name: "tail", run: throughput::tail },
     Scenario { name: "lone_put_1", run: single::lone_put_1 },
     Scenario { name: "lone_put_3", run: single::lone_put_3 },
@@ -175,11 +182,12 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "quiet", run: quiet::quiet },
     Scenario { name: "steady", run: storage::steady },
     Scenario { name: "steady_5", run: storage::steady_5 },
+    Scenario { name: "objects", run: objects::objects },
     Scenario { name: "huge", run: storage::huge },
 ];
 
 /// The scenarios that take many minutes, and run only if they are named.
-pub const LONG: [&str; 4] = ["quiet", "steady", "steady_5", "huge"];
+pub const LONG: [&str; 5] = ["quiet", "steady", "steady_5", "objects", "huge"];
 
 /// Measures the time from the death of a leader to the next acknowledged write, with three members.
 fn failover(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {

@@ -13,6 +13,7 @@ fn bench_compare_helps_and_refuses() {
         &[
             ("--rounds 0", "invalid value '0' for '--rounds <N>': 0 is not in 1..=10000"),
             ("--only put_1,put_2", "invalid value 'put_2' for '--only <NAME,...>'\n  [possible values: put_1, "),
+            ("--pods 0", "invalid value '0' for '--pods <N>': 0 is not in 1..=200000"),
             ("--out", "a value is required for '--out <DIR>' but none was supplied"),
             ("put_1", "unexpected argument 'put_1' found"),
         ],

@@ -59,6 +59,8 @@ fn bench_every_scenario_gives_its_figures() {
         machine: text(),
         etcd: text(),
         mechi: text(),
+        baseline: None,
+        pods: None,
         commit: text(),
         half_rate: None,
         runs,
@@ -69,6 +71,7 @@ fn bench_every_scenario_gives_its_figures() {
     for metric in METRICS {
         assert!(page.contains(metric.title), "{} is missing in the table", metric.title);
     }
+    assert!(page.contains("calculated, not measured") && page.contains("| mechi | 32 |"), "{page}");
     assert!(chart::ratios(&results).contains("Writes per second"));
 }
 
