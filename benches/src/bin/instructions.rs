@@ -24,6 +24,10 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+/// These flags keep the machine's speed out of the counts. Otherwise the member would log each slow request, and a slow
+/// fsync would take writes off the fast path.
+const FLAGS: [&str; 3] = ["--warning-unary-request-duration=1h", "--unsafe-no-fsync", "--bcrypt-cost=4"];
+
 /// Time for which the idle member is measured.
 const IDLE: Duration = Duration::from_secs(2);
 
@@ -92,7 +96,7 @@ fn main() -> Result<()> {
     println!("starting under valgrind");
     let dumps = tempfile::tempdir()?;
     let tls_port = Port::keep();
-    let mut server = Server::temporary(Kind::Mechi, &["--bcrypt-cost=4"])?;
+    let mut server = Server::temporary(Kind::Mechi, &FLAGS)?;
     server.program = Some(options.mechi.find());
     server.wrapper = callgrind::wrapper(dumps.path());
     let certified = library::add_tls_listener(&mut server, &tls_port)?;
