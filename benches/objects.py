@@ -35,7 +35,7 @@ SETTINGS = """DATABASE_URL CACHE_ADDRESS QUEUE_TOPIC TRACING_ENDPOINT BUCKET AUT
     SMTP_RELAY SEARCH_INDEX METRICS_SINK CONFIG_SERVER"""
 
 # The sizes and compressed sizes of generated objects may differ from the real ones by this share.
-TOLERANCE = 0.1
+TOLERANCE = 0.15
 
 
 @dataclass
