@@ -40,6 +40,9 @@ const WATCHERS: Watchers = Watchers { connections: 2, streams: 25, watches: 1 };
 const WATCHED_PUT_OPERATIONS: u64 = 10;
 
 const EXAMPLE: &str = "\
+Kinds:
+  get sget put guarded-txn watch-event put-by-mechi-client put-over-TLS put-by-a-user put-by-a-user-over-TLS
+
 Needs Debian's package valgrind.
 
 Example:
@@ -55,10 +58,10 @@ struct Options {
     /// Operations to measure of each kind
     #[arg(long, value_name = "N", default_value = "2000", value_parser = keys())]
     operations: u64,
-    /// Measure only these kinds [default: all]
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    /// Measure only these kinds, listed below [default: all]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', hide_possible_values = true)]
     only: Vec<Operation>,
-    /// Numbers of clients; a watch event always has 50 watchers
+    /// Numbers of clients, except for watch events
     #[arg(
         long,
         value_name = "N,...",

@@ -77,7 +77,7 @@ enum Kind {
     Sget,
     /// Renewals of one lease on each stream, at the first endpoint and in a closed loop
     Lease,
-    /// The writes of kube-apiserver for --keys pods, with compactions, at the first endpoint; only for an empty store
+    /// kube-apiserver's writes and compactions for --keys pods; only for an empty store
     Objects,
 }
 
