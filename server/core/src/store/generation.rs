@@ -32,6 +32,16 @@ struct Span {
     number: u32,
 }
 
+impl Span {
+    /// The revision of the record with this `number`, which lies in the span.
+    fn revision_of(self, number: u32) -> Revision {
+        match number - self.number {
+            0 => self.revision,
+            steps => Revision::new(self.revision.main + i64::from(steps), 0),
+        }
+    }
+}
+
 /// The directory of one generation.
 ///
 /// Invariant: the frames of each kind, and the spans, ascend and cover the records from 0 on without a gap.
@@ -106,7 +116,7 @@ impl Generation {
 
     /// The revision of the last record.
     pub fn last(&self) -> Revision {
-        self.revision(self.records - 1)
+        self.spans.last().expect("a generation has records").revision_of(self.records - 1)
     }
 
     /// The number of blocks.
@@ -156,10 +166,7 @@ impl Generation {
     /// The revision of the record with this `number`.
     fn revision(&self, number: u32) -> Revision {
         let span = self.spans[self.spans.partition_point(|span| span.number <= number) - 1];
-        match number - span.number {
-            0 => span.revision,
-            steps => Revision::new(span.revision.main + i64::from(steps), 0),
-        }
+        span.revision_of(number)
     }
 
     /// The record number for `revision`, if this generation contains it.

@@ -122,11 +122,12 @@ fn split(
         is_stored(sample.summary)?;
     }
 
-    let unsettled = unsettled_keys(prepared, &later, touched);
+    let repeated = repeated_key_sums(prepared, &later);
     let mut indexed = Vec::new();
     let mut settled = Vec::with_capacity(prepared.len());
     for head in prepared {
-        if unsettled.contains(head.record.key()) {
+        let may_have_other_records = repeated.binary_search(&key_sum(head)).is_ok();
+        if may_have_other_records || head.summary.tombstone || touched.has(head) {
             indexed.push(head);
         } else {
             settled.push(head.summary);
@@ -161,19 +162,20 @@ fn split(
     Ok((indexed, settled))
 }
 
-/// The keys that are not settled: they have several records, a record in `later` or a tombstone, or were touched.
-fn unsettled_keys<'a>(prepared: &'a [Head], later: &'a [Head], touched: &Touched) -> HashSet<&'a [u8]> {
-    let mut unsettled: HashSet<&[u8]> = later.iter().map(|head| head.record.key()).collect();
+/// The checksums that the keys of several records have, ascending.
+///
+/// Writes are paused meanwhile, and sorting checksums is much faster than a hash set of all keys. If two keys have the
+/// same checksum, both go into the index without need, which is harmless.
+fn repeated_key_sums(prepared: &[Head], later: &[Head]) -> Vec<u32> {
+    let mut sums: Vec<u32> = prepared.iter().chain(later).map(key_sum).collect();
+    sums.sort_unstable();
 
-    let mut seen = HashSet::with_capacity(prepared.len());
-    for head in prepared {
-        let key = head.record.key();
-        let is_first_record = seen.insert(key);
-        if !is_first_record || head.summary.tombstone || touched.has(head) {
-            unsettled.insert(key);
-        }
-    }
-    unsettled
+    let runs = sums.chunk_by(|one, next| one == next);
+    runs.filter(|run| run.len() > 1).map(|run| run[0]).collect()
+}
+
+fn key_sum(head: &Head) -> u32 {
+    crc32c::crc32c(head.record.key())
 }
 
 /// The keys that some entries may have written, deleted or compared. Refused requests count too.
