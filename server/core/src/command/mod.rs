@@ -306,6 +306,13 @@ pub fn has_growth(data: &Bytes) -> bool {
     decode(data).is_ok_and(|batch| batch.commands.iter().any(is_growth))
 }
 
+/// Whether an entry's `data` is a batch with the recovery that gives the cluster the id `cluster_id`.
+pub fn resets_cluster_to(data: &Bytes, cluster_id: u64) -> bool {
+    let is_reset =
+        |command: &Command| matches!(&command.request, Some(Request::ClusterReset(to)) if to.cluster_id == cluster_id);
+    decode(data).is_ok_and(|batch| batch.commands.iter().any(is_reset))
+}
+
 fn put_cost(put: &pb::PutRequest) -> u64 {
     PUT_OVERHEAD_BYTES + put.key.len() as u64 + put.value.len() as u64
 }

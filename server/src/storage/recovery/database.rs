@@ -24,7 +24,7 @@ use mechi_core::store::usable_checkpoint::{self, Unusable};
 use mechi_core::types::entry::Entry;
 use mechi_core::wal::Recovered;
 use mechi_core::{command, snapshot};
-use mechi_proto::mechipb::{Command, StateMeta, command::Request};
+use mechi_proto::mechipb::StateMeta;
 
 /// A state with its database.
 pub(super) struct Restored {
@@ -163,14 +163,9 @@ pub(super) fn is_foreign(disk: &RealDisk, meta: &StateMeta, cluster_id: u64, wal
 
     // The ids also differ after `mechi recover`, which appends an entry that changes the cluster id. If such an entry
     // follows the checkpoint, the checkpoint is still the member's own.
-    let resets = |entry: &Entry| entry.index > meta.applied_index && resets_cluster_to(entry, cluster_id);
+    let resets =
+        |entry: &Entry| entry.index > meta.applied_index && command::resets_cluster_to(&entry.data, cluster_id);
     Ok(has_other_id && !wal.has_entry(disk, resets)?)
-}
-
-fn resets_cluster_to(entry: &Entry, cluster_id: u64) -> bool {
-    let is_reset =
-        |command: &Command| matches!(&command.request, Some(Request::ClusterReset(to)) if to.cluster_id == cluster_id);
-    command::decode(&entry.data).is_ok_and(|batch| batch.commands.iter().any(is_reset))
 }
 
 /// Deletes expendable files, the least useful first, until the disk has room for a database with `bytes` of records, or

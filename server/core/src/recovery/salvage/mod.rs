@@ -18,6 +18,7 @@
 mod inputs;
 mod wire_search;
 mod log;
+mod lineage;
 mod witness;
 mod wal_evidence;
 mod intact_copies;

@@ -13,9 +13,11 @@
 //! cut can make these checks fail.
 
 use super::inputs::{Damaged, Remains};
+use super::lineage::Lineage;
 use super::log::{BitFlips, Log};
 use super::witness::{Witness, check_same_founding, founded_apart, rolled_back};
 use crate::apply::state::State;
+use crate::command;
 use crate::disk::{self, Disk, join, own_files, sectors};
 use crate::outcome::Fatal;
 use crate::recovery::replay::{Tail, catch_up, replay};
@@ -82,6 +84,8 @@ impl Evidence {
         for database in databases {
             evidence.databases.push(Database::read(database, member.cluster_id, reading)?);
         }
+        evidence.foreign_snapshot = evidence.find_foreign_snapshot(member)?;
+
         if member.has_had_vouched {
             let may_understate = inspect::may_understate(member.disk, member.wal);
             evidence.lacks_vouched = may_understate.map_err(disk::fatal("read the WAL's file `vouched`"))?;
@@ -99,9 +103,6 @@ impl Evidence {
             let witness = match snapshot::read_manifest(disk, &file) {
                 Ok(manifest) => {
                     listed_chunks.extend(manifest.chunks.iter().map(chunk::Chunk::name));
-                    if has_foreign_ids(&manifest, member) {
-                        self.foreign_snapshot = Some(file.clone());
-                    }
                     self.witness_of(file, &manifest)
                 }
                 Err(Fatal::TooOld { .. }) => continue,
@@ -127,10 +128,30 @@ impl Evidence {
         Ok(())
     }
 
+    /// The name of a manifest whose ids prove that it is not the `member`'s.
+    fn find_foreign_snapshot(&self, member: &Damaged<'_, impl Disk>) -> Result<Option<String>, Fatal> {
+        if member.member_id == 0 || member.cluster_id == 0 {
+            return Ok(None);
+        }
+
+        let databases: Vec<&Database> = self.databases.iter().collect();
+        let states = self.witnesses(&databases).map(|witness| &witness.ids);
+        let lineage = Lineage::new(member.cluster_id, member.member_id, states);
+        let Some(suspect) = self.snapshots.iter().find(|snapshot| lineage.excludes(&snapshot.ids)) else {
+            return Ok(None);
+        };
+
+        // Without a database, only the WAL may know of a recovery. Its entry does not name the former cluster id.
+        if has_recovery(member)? {
+            return Ok(None);
+        }
+        Ok(Some(suspect.file.clone()))
+    }
+
     /// Makes the witness for a manifest. A snapshot from a peer may legitimately be ahead of the WAL, so its witness
     /// has no index or term that the WAL must reach.
     fn witness_of(&self, file: String, manifest: &Manifest) -> Witness {
-        let witness = Witness::new(file, &manifest.meta);
+        let witness = Witness::new(file, &manifest.meta, Some(manifest.author));
         if self.is_own_snapshot(manifest) { witness } else { Witness { index: 0, term: 0, ..witness } }
     }
 
@@ -314,7 +335,7 @@ impl Database {
         if let Some(Checkpoint { meta, generations, .. }) = database.checkpoint().and_then(Checkpoint::from_bytes) {
             let are_ids_known = cluster_id != 0 && meta.cluster_id != 0;
             found.has_other_id = are_ids_known && meta.cluster_id != cluster_id;
-            found.checkpoint = Some(Witness::new("the database".into(), &meta));
+            found.checkpoint = Some(Witness::new("the database".into(), &meta, None));
             found.revision = meta.revision;
             sealed.extend(generations.iter().map(|generation| generation.id()));
         }
@@ -365,14 +386,15 @@ fn newest_revision(databases: &[&Database]) -> i64 {
     databases.iter().map(|database| database.revision).max().unwrap_or(0)
 }
 
-/// Whether the ids in a `manifest` prove that it is not the `member`'s. Another cluster id alone does not: recovering a
-/// cluster changes the cluster's id, but keeps the member's.
-fn has_foreign_ids<D>(manifest: &Manifest, member: &Damaged<'_, D>) -> bool {
-    let meta = &manifest.meta;
-    let are_ids_known = member.member_id != 0 && member.cluster_id != 0 && meta.cluster_id != 0;
-    let names_member =
-        manifest.author == member.member_id || meta.members.iter().any(|listed| listed.id == member.member_id);
-    are_ids_known && meta.cluster_id != member.cluster_id && !names_member
+/// Whether an intact entry of the WAL records the recovery that gave the `member`'s cluster its id.
+fn has_recovery(member: &Damaged<'_, impl Disk>) -> Result<bool, Fatal> {
+    let log = Log::scan(member.disk, member.wal, BitFlips::CountAsDamage);
+    let mut is_found = false;
+    log.visit(0, log.last, |entries| {
+        is_found |= entries.iter().any(|entry| command::resets_cluster_to(&entry.data, member.cluster_id));
+        Ok(())
+    })?;
+    Ok(is_found)
 }
 
 /// Whether the WAL has the entry from which `founding` was computed.

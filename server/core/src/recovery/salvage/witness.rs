@@ -1,5 +1,6 @@
 //! What one checkpoint or manifest proves about the WAL that it was made from.
 
+use super::lineage::Ids;
 use crate::apply::entry_crc;
 use crate::outcome::Fatal;
 use crate::types::entry::Entry;
@@ -17,17 +18,20 @@ pub(super) struct Witness {
     /// The term of the last applied entry.
     pub(super) term: Term,
     pub(super) founding: u32,
+    pub(super) ids: Ids,
     /// See [`crate::apply::state::State::last_entry`].
     pub(super) last_entry: Option<EntryFingerprint>,
 }
 
 impl Witness {
-    pub(super) fn new(file: String, meta: &StateMeta) -> Self {
+    /// `author` is the member that has written the file, if the file records that.
+    pub(super) fn new(file: String, meta: &StateMeta, author: Option<u64>) -> Self {
         Self {
             file,
             index: meta.applied_index,
             term: meta.applied_term,
             founding: meta.founding,
+            ids: Ids::new(meta, author),
             last_entry: meta.last_entry,
         }
     }
