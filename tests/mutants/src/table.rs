@@ -292,7 +292,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "keep_alive_without_round",
         "a keep-alive is answered by a member that only believes to lead",
-        &[Simulator(80, "L4")],
+        &[Simulator(2, "L4")],
         &[instead(
             "member/mod.rs",
             "self.read(Reader::KeepAlive { id, token })",

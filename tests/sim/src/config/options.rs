@@ -112,6 +112,8 @@ pub struct Options {
     pub varies_flags: bool,
     /// The member that is configured to hand leadership over whenever it can, if any.
     pub avoider: Option<u64>,
+    /// Whether the run stages a leader that is deposed without noticing it.
+    pub stages_deposed_leader: bool,
     /// The chance, in percent, that each kind of fault is enabled in this run.
     pub enabled_faults_percent: u64,
     /// The weight of each kind of fault, in the order of `FaultKind::ALL`; 0 if its class is disabled.
@@ -141,6 +143,7 @@ impl Options {
             has_kubernetes_features: seed % 17 == 5,
             varies_flags,
             avoider: varies_flags.then_some(1 + seed / 6 % members),
+            stages_deposed_leader: seed % 5 == 2,
             enabled_faults_percent,
             fault_weights: draw_fault_weights(&mut swarm_rng, enabled_faults_percent),
             generation_bytes: *store_rng.pick(&[512, 2 << 10, 16 << 10]),

@@ -4,6 +4,7 @@
 //! compaction. Every member must then accept puts again, without further intervention. This must work even if another
 //! program has taken the remaining space on all disks, or if a member was killed.
 
+use super::staging::wait_for_outcome;
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
 use crate::tested_core::outcome::Error;
 use crate::violation::Checked;
@@ -112,15 +113,5 @@ fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl F
             return Err(format!("V10: on full disks, {member} answers {request:?} with {outcome:?}"));
         }
         world.run_for(election_timeout)?;
-    }
-}
-
-/// Runs until the client of `op` has an answer, or gives up.
-fn wait_for_outcome(world: &mut World, op: u64) -> Checked<Outcome> {
-    loop {
-        if let Some(outcome) = &world.operation(op).outcome {
-            return Ok(outcome.clone());
-        }
-        world.run_for(world.options.latency.max)?;
     }
 }

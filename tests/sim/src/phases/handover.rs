@@ -5,14 +5,13 @@
 //! member alone, and is then cut off. With three voters, only the avoiding member's log is then recent enough to win
 //! the election.
 
-use crate::hardware::network::Link;
+use super::staging::{TimeLimit, disconnect, reconnect_all, wait_for_leader};
 use crate::tested_core::types::MemberId;
 use crate::violation::Checked;
 use crate::world::World;
 use crate::world::leader_avoidance::HANDOVER_ELECTION_TIMEOUTS;
 
-/// The fault number for the links that this phase cuts. No random fault has this number.
-const STAGED_FAULT: u64 = u64::MAX;
+const HANDOVER: TimeLimit = TimeLimit { rule: "V9", election_timeouts: HANDOVER_ELECTION_TIMEOUTS };
 
 /// Stages the case in a healed cluster, if it has enough voters, and restores the network at the end.
 pub(super) fn check_worst_case(world: &mut World) -> Checked {
@@ -22,7 +21,7 @@ pub(super) fn check_worst_case(world: &mut World) -> Checked {
         return Ok(());
     }
 
-    let leader = wait_for_leader(world, &[avoider])?;
+    let leader = wait_for_leader(world, &[avoider], HANDOVER)?;
     for peer in world.peers_of(leader) {
         if peer != avoider {
             disconnect(world, leader, peer);
@@ -33,27 +32,7 @@ pub(super) fn check_worst_case(world: &mut World) -> Checked {
     world.run_for(world.options.election_us() / 4)?;
     disconnect(world, leader, avoider);
 
-    wait_for_leader(world, &[avoider, leader])?;
-    world.network.end_fault(STAGED_FAULT);
+    wait_for_leader(world, &[avoider, leader], HANDOVER)?;
+    reconnect_all(world);
     Ok(())
-}
-
-fn disconnect(world: &mut World, one: u64, other: u64) {
-    world.network.cut(Link { from: one, to: other }, STAGED_FAULT);
-    world.network.cut(Link { from: other, to: one }, STAGED_FAULT);
-}
-
-/// Runs until a member that is not among `unwanted` leads and has committed in its term. Returns that member.
-fn wait_for_leader(world: &mut World, unwanted: &[u64]) -> Checked<u64> {
-    let election_timeout = world.options.election_us();
-    let deadline = world.now + HANDOVER_ELECTION_TIMEOUTS * election_timeout;
-
-    while world.now <= deadline {
-        let leader = world.leader().filter(|leader| !unwanted.contains(leader) && world.nodes[leader].role.settled);
-        if let Some(leader) = leader {
-            return Ok(leader);
-        }
-        world.run_for(election_timeout / 10)?;
-    }
-    Err(format!("V9: after {HANDOVER_ELECTION_TIMEOUTS} election timeouts, the leader is {:?}", world.leader()))
 }

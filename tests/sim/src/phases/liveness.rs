@@ -17,7 +17,7 @@ use crate::violation::Checked;
 use crate::world::World;
 
 /// The time limit of the rules that wait for a state, in election timeouts.
-const DEADLINE_ELECTION_TIMEOUTS: u64 = 50;
+pub(super) const DEADLINE_ELECTION_TIMEOUTS: u64 = 50;
 
 /// After this many election timeouts, every request has its answer or has timed out.
 const REQUEST_ELECTION_TIMEOUTS_MAX: u64 = 5;

@@ -2,8 +2,10 @@
 //!
 //! A run also fails if it was too quiet to prove anything, since a cluster that does nothing violates no safety rule.
 
+mod staging;
 mod liveness;
 mod handover;
+mod deposed_leader;
 mod full_disks;
 
 use crate::clients::operation::Outcome;
@@ -35,6 +37,10 @@ pub(crate) fn run(world: &mut World) -> Checked {
     liveness::check_members_converge(world)?;
     liveness::wait_for_pending_requests(world)?;
     liveness::check_every_member_serves(world)?;
+    if world.options.stages_deposed_leader {
+        deposed_leader::stage(world)?;
+        liveness::check_members_converge(world)?;
+    }
     liveness::check_membership_changes(world)?;
 
     // Measure the success rate now, since the next phase provokes refusals on purpose.

@@ -172,7 +172,7 @@ impl World {
     }
 
     /// Pauses a process, as SIGSTOP does.
-    pub(super) fn pause(&mut self, member: u64) {
+    pub(crate) fn pause(&mut self, member: u64) {
         if !self.nodes[&member].is_responsive() {
             return;
         }
@@ -185,7 +185,7 @@ impl World {
 
     /// Resumes a paused process. The events that were held during the pause are delivered at once, with the ticks at
     /// the end.
-    pub(super) fn resume(&mut self, member: u64) {
+    pub(crate) fn resume(&mut self, member: u64) {
         let Some(events) = self.node_mut(member).paused_events.take() else { return };
         if let Some(trace) = &mut self.trace {
             trace.pauses.push(PauseChange { at: self.now, member, is_paused: false });
