@@ -34,7 +34,7 @@ struct Options {
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
     /// Operation
-    #[arg(long, default_value = "put")]
+    #[arg(long, default_value = "put", next_line_help = true)]
     work: Kind,
     /// Number of keys that random puts and gets choose from; for objects, the number of pods
     #[arg(long, value_name = "N", default_value = "100000", value_parser = keys())]
