@@ -349,9 +349,10 @@ fn every_listed_dependency_is_used() {
             for name in dependencies(&text, heading) {
                 let word = name.replace('-', "_");
                 let own = sources.iter().filter(|(file, _)| places.iter().any(|place| file.starts_with(place)));
-                let in_doc_test = format!(" # {word}::");
+                let in_doc_test = [format!(" # {word}::"), format!("//! use {word}::")];
                 let mut lines = own.flat_map(|(_, text)| text.lines());
-                let used = lines.any(|line| names(code(line), &word, true) || line.contains(&in_doc_test));
+                let used = lines
+                    .any(|line| names(code(line), &word, true) || in_doc_test.iter().any(|text| line.contains(text)));
                 let generated = folder == "proto/" && generated.contains(&name);
                 assert!(used || generated, "{folder}Cargo.toml lists {name}, which nothing there uses");
                 listed.push(name.to_owned());
