@@ -118,7 +118,7 @@ impl Node {
             self.rooms.needed_since = None;
         }
         self.rooms.own = room;
-        self.throttle.set_writable(room.writable);
+        self.throttle.set_writable(self.now, room.writable);
     }
 
     /// Whether commands that need more space are refused.
