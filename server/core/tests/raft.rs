@@ -121,8 +121,8 @@ impl Runner for Script {
             "put-back" => net.put_back(number()?.ok_or("put-back MEMBER")?),
             "avoid" => net.restart_avoiding(number()?.ok_or("avoid MEMBER")?, true),
             "stop-avoiding" => net.restart_avoiding(number()?.ok_or("stop-avoiding MEMBER")?, false),
-            "short" => net.set_short(number()?.ok_or("short MEMBER")?, true),
-            "make-room" => net.set_short(number()?.ok_or("make-room MEMBER")?, false),
+            "short" => net.set_short(number()?.ok_or("short MEMBER [USABLE]")?, number()?.unwrap_or(1)),
+            "make-room" => net.make_room(number()?.ok_or("make-room MEMBER")?),
             "room" => {
                 let usage = "room MEMBER USABLE SNAPSHOT";
                 net.set_room(number()?.ok_or(usage)?, number()?.ok_or(usage)?, number()?.ok_or(usage)?);

@@ -172,16 +172,25 @@ impl Node {
             return true;
         }
 
+        // Entries that block all commits need no room in a snapshot, since the deletes behind them come first.
         let is_blocking_commits = self.is_blocking_commits(append);
+        let copies = if is_blocking_commits { DISK_COPIES - 1 } else { DISK_COPIES };
+        let disk_bytes = growth * copies;
+
         let rooms = &mut self.rooms;
         let may_use_reserves = rooms.grace_bytes > 0 || is_blocking_commits;
-        let disk_bytes = growth * DISK_COPIES;
         if !may_use_reserves || disk_bytes > rooms.own.usable {
             return false;
         }
 
         rooms.grace_bytes = rooms.grace_bytes.saturating_sub(growth);
         rooms.own.usable -= disk_bytes;
+
+        // The leader's commit index never passes a follower that keeps up, whether or not the quorum needs it. So the
+        // wait begins anew, unless the leader has said that no quorum has room.
+        if rooms.refusing_term != Some(append.term) {
+            rooms.needed_since = None;
+        }
         true
     }
 

@@ -176,10 +176,14 @@ impl Net {
         self.replica(id).snapshot_made(index, term);
     }
 
-    /// Lets a member's keeper report that it is short of room, or that it has room again.
-    pub(crate) fn set_short(&mut self, id: u64, is_short: bool) {
-        let short = Room { growth: 0, is_short: true, usable: 1, ..Room::default() };
-        self.replica(id).set_room(if is_short { short } else { Room::default() });
+    /// Lets a member's keeper report that it is short of room, and has `usable` bytes of reserves.
+    pub(crate) fn set_short(&mut self, id: u64, usable: u64) {
+        self.replica(id).set_room(Room { growth: 0, is_short: true, usable, ..Room::default() });
+    }
+
+    /// Lets a member's keeper report that its disk sets no limit.
+    pub(crate) fn make_room(&mut self, id: u64) {
+        self.replica(id).set_room(Room::default());
     }
 
     /// Lets a member's keeper report room for growth, with these `usable` bytes and this size of a `snapshot`.
