@@ -143,8 +143,10 @@ impl<D: Disk> Keeper<D> {
             return false;
         }
 
-        // Wait for the sweep, or the snapshot would copy compacted revisions.
-        let awaits_sweep = usage.unreclaimed_bytes > tolerated_bytes && !self.sweeping.is_held_back;
+        // Wait for the sweep, or the snapshot would copy compacted revisions. Do not wait if those are small beside the
+        // WAL that the snapshot frees: with frequent compactions, the sweep may never end.
+        let negligible_bytes = tolerated_bytes.max(usage.new_log_bytes / TIGHT_DELETED_FRACTION);
+        let awaits_sweep = usage.unreclaimed_bytes > negligible_bytes && !self.sweeping.is_held_back;
 
         // Also wait for a merge that frees more than the snapshot would, since no merge can run during a snapshot.
         let catalog = host.catalog();

@@ -204,6 +204,20 @@ fn compacted_revisions_cause_a_snapshot_on_a_tight_disk_only_once_no_view_holds_
 }
 
 #[test]
+fn a_long_wal_on_a_tight_disk_is_freed_although_each_sweep_is_followed_by_another() {
+    let (member, mut keeper) = start(TIGHT_BYTES);
+    member.log_bytes.set(40 * MIB);
+    member.put();
+
+    for _ in 0..3 * STEPS_PER_SECOND {
+        member.put();
+        member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
+        member.step(&mut keeper);
+    }
+    assert_ne!(keeper.snapshot_index(), 0);
+}
+
+#[test]
 fn a_failed_snapshot_that_is_no_longer_due_is_forgotten() {
     let (member, mut keeper) = start(TIGHT_BYTES);
     // This much WAL calls for a snapshot only on a tight disk.
