@@ -9,6 +9,7 @@
 //! | L2 | A lease without keep-alives expires. |
 //! | W13 | Every watcher reaches the newest revision. |
 
+use super::staging::wait_for_outcome;
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
 use crate::process::Process;
 use crate::tested_core::membership::Step;
@@ -18,9 +19,6 @@ use crate::world::World;
 
 /// The time limit of the rules that wait for a state, in election timeouts.
 pub(super) const DEADLINE_ELECTION_TIMEOUTS: u64 = 50;
-
-/// After this many election timeouts, every request has its answer or has timed out.
-const REQUEST_ELECTION_TIMEOUTS_MAX: u64 = 5;
 
 const MEMBERSHIP_CHANGES: u64 = 3;
 
@@ -54,8 +52,9 @@ pub(super) fn check_members_converge(world: &mut World) -> Checked {
     Ok(())
 }
 
+/// Runs until every request has its answer or has timed out.
 pub(super) fn wait_for_pending_requests(world: &mut World) -> Checked {
-    world.run_for(REQUEST_ELECTION_TIMEOUTS_MAX * world.options.election_us())
+    world.run_for(world.probe_timeout() + world.options.election_us())
 }
 
 /// V2: every member serves a write. A quota error counts as served, since that write has also gone through the log.
@@ -118,6 +117,7 @@ fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>, retri
     if is_refused {
         world.run_for(world.options.election_us())?;
     }
+    wait_for_outcome(world, op)?;
     let interval = world.options.election_us() / 4;
     wait_until(world, interval, "V3: not settled after a membership change", members_agree)?;
 

@@ -5,6 +5,7 @@ use super::event::Event;
 use crate::clients::operation::{ClientRequest, OPERATOR_CLIENT, Operation, Outcome, PROBE_CLIENT};
 use crate::config::options::DelayRange;
 use crate::recording::event_log::Note;
+use crate::tested_core::limits::THROTTLE_HORIZON_MS;
 use crate::tested_core::outcome::Error;
 use crate::violation::Checked;
 use mechi_proto::etcdserverpb::PutRequest;
@@ -55,7 +56,8 @@ impl World {
         self.operations.push(Operation { client, member, request, invoked_at, returned_at: None, outcome: None });
 
         self.schedule_after_latency(Event::Request { op });
-        self.schedule(self.client_timeout(), Event::Timeout { op });
+        let timeout = if client == PROBE_CLIENT { self.probe_timeout() } else { self.client_timeout() };
+        self.schedule(timeout, Event::Timeout { op });
         op
     }
 
@@ -145,6 +147,13 @@ impl World {
 
     pub(super) fn client_timeout(&self) -> u64 {
         GIVE_UP_ELECTION_TIMEOUTS * self.options.election_us()
+    }
+
+    /// How long a probe of liveness waits. On small disks, the leader and a follower may each hold a write back for the
+    /// throttle's horizon, which does not shrink with the simulated election timeout.
+    pub(crate) fn probe_timeout(&self) -> u64 {
+        let throttled_us = if self.options.disk_size_factors.is_empty() { 0 } else { 2 * THROTTLE_HORIZON_MS * 1_000 };
+        self.client_timeout() + throttled_us
     }
 
     /// The number that the next operation gets.
