@@ -185,9 +185,14 @@ impl Options {
         }
 
         let mut rng = Rng::new(self.seed ^ member.rotate_right(8) ^ now.rotate_left(16));
+
+        // Never exceed the run's segment size, from which the bound on disk space is computed.
+        let segment_bytes = self.segment_bytes.min(*rng.pick(&[4 << 10, 16 << 10, 64 << 10]));
+
+        // On a small disk the size stays fixed, since the last life's ballast must cover `first_segment_reserve`.
+        let is_disk_small = !self.disk_size_factors.is_empty();
         Self {
-            // Never exceed the run's segment size, from which the bound on disk space is computed.
-            segment_bytes: self.segment_bytes.min(*rng.pick(&[4 << 10, 16 << 10, 64 << 10])),
+            segment_bytes: if is_disk_small { self.segment_bytes } else { segment_bytes },
             log_memory_bytes: *rng.pick(&LOG_MEMORY_BYTES),
             flush_bytes: *rng.pick(&FLUSH_BYTES),
             resident_bytes: *rng.pick(&RESIDENT_BYTES),
