@@ -37,7 +37,9 @@ pub(super) const SNAP: &str = "snap";
 
 const UNREADABLE_ADVICE: &str = "check disk, mount and permissions";
 
-const FOREIGN_WAL_ADVICE: &str = "nothing was exported; --without-log ignores the WAL";
+/// No file shows which of two clusters is the member's own, so only the operator can choose.
+const MIXED_FILES_ADVICE: &str = "nothing was exported. Only if you know that the snapshots and the database are this \
+    member's own, move the WAL away, and export them with --without-log";
 
 /// Computes the state, with its older values in `store`. Adds any remarks for the operator to `notes`.
 pub(super) fn read(
@@ -59,8 +61,8 @@ pub(super) fn read(
     evidence.check_origin_without_wal().context("nothing was exported")?;
     if !arguments.without_log {
         check_pair(disk, arguments)?;
-        evidence.check_intact_entries(&member).context(FOREIGN_WAL_ADVICE)?;
     }
+    evidence.check_intact_entries(&member).context(MIXED_FILES_ADVICE)?;
 
     let scratch_disk = &RealDisk::new(scratch_dir).with_syncs(false);
     scratch_disk.create_dir(SNAP)?;
@@ -118,7 +120,7 @@ impl Reader<'_> {
         let newest = self.newest_snapshot(notes)?;
         let wal = self.open_wal(newest.as_ref());
         if let Ok(wal) = &wal {
-            self.evidence.check_origin(self.disk, wal).context(FOREIGN_WAL_ADVICE)?;
+            self.evidence.check_origin(self.disk, wal).context(MIXED_FILES_ADVICE)?;
         }
 
         let from_snapshot = wal.and_then(|wal| {

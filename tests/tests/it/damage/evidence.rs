@@ -203,6 +203,13 @@ async fn the_trimmed_segments_of_a_cluster_with_equal_flags_are_refused() {
     assert_refused(&server, "is not the one that the database was made from");
     export(&server, &[]).0.fails_with("are of two clusters");
 
+    // The export cannot tell which side is foreign, so it takes the other files only once the WAL is moved away.
+    export(&server, &["--without-log"]).0.fails_with("move the WAL away");
+    let aside = server.home.join("aside");
+    fs::rename(wal_dir(&server), &aside).expect("moves");
+    export(&server, &["--without-log"]).0.ok();
+    fs::rename(&aside, wal_dir(&server)).expect("moves");
+
     fs::remove_dir_all(server.data_dir().join("member/store-v3")).expect("removes");
     assert_refused(&server, ".snap was made from");
 
