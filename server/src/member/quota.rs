@@ -112,9 +112,14 @@ impl QuotaGuard {
         self.0.raised.notified().await;
     }
 
-    /// Whether this member refuses requests because its disk is almost full.
-    pub fn lacks_disk(&self) -> bool {
-        self.0.refused_for_disk.load(Relaxed) && self.0.space.is_short()
+    /// Whether this member's disk has no room for growth.
+    pub fn is_disk_short(&self) -> bool {
+        self.0.space.is_short()
+    }
+
+    /// Whether the disk has no room for growth, and this member has already refused a client for that reason.
+    pub fn has_refused_for_disk(&self) -> bool {
+        self.0.refused_for_disk.load(Relaxed) && self.is_disk_short()
     }
 
     /// Checks a request that needs more space. Deletes, compactions and revokes always pass.

@@ -501,8 +501,7 @@ impl MemberHandle {
         // A full disk shows as this member's NOSPACE alarm, even if the replicated state has none.
         let mut alarms = state.alarms.list(pb::AlarmType::None);
         let own_alarm = pb::AlarmMember { member_id: self.0.member_id, alarm: pb::AlarmType::Nospace as i32 };
-        let is_disk_full = self.0.quota.lacks_disk();
-        if is_disk_full && !alarms.contains(&own_alarm) {
+        if self.0.quota.has_refused_for_disk() && !alarms.contains(&own_alarm) {
             alarms.push(own_alarm);
             alarms.sort_by_key(|alarm| (alarm.alarm, alarm.member_id));
         }
@@ -521,7 +520,7 @@ impl MemberHandle {
             auth_revision: state.auth.revision(),
             keys: mvcc.live_keys(),
             hung_disk: self.0.disk_health.hang(),
-            is_disk_full,
+            is_disk_full: self.0.quota.is_disk_short(),
             alarms,
         }
     }

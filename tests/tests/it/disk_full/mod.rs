@@ -71,6 +71,17 @@ async fn a_full_disk_refuses_growth_and_recovers() {
     check(&server, &acknowledged).await;
 }
 
+/// The leader refuses puts on behalf of short followers, so a member may be the cause without having any client.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_shows_in_the_metrics_before_any_put_is_refused() {
+    let (server, disk) = on_small_disk();
+    let is_full = || metric(&server.endpoint(), "mechi_disk_full") == Some(1.0);
+    assert!(!is_full());
+
+    disk.fill_at_rest();
+    until("the member reports its full disk", async || is_full()).await;
+}
+
 /// Mebibytes of a log's disk that is smaller than what the log of [`WRITTEN_MIB`] needs between two snapshots.
 const LOG_DISK_MIB: u64 = 96;
 
