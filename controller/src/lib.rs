@@ -3,6 +3,9 @@
 //!
 //! # A controller of your own
 //!
+//! This library has structs for five kinds: Namespace, Node, Pod, ReplicaSet and Deployment. For any other kind, such as
+//! a ConfigMap or a custom resource, use a Kubernetes client against `mechi-control up`.
+//!
 //! A controller follows the store in a cache, queues the keys of the objects that change, and reconciles each key with
 //! a transaction. The cache may be stale, so the transaction guards what it was computed from. This controller gives
 //! every pod a label:
@@ -80,9 +83,12 @@
 //! # anyhow::Ok(())
 //! ```
 //!
-//! To run it on Mechi or etcd, replace `Local::new(1)` by the following store. Your program then depends on
-//! `mechi-controller` and `mechi-client`, which both do without their default features here, and on `tokio`. The
-//! examples also use `anyhow`.
+//! [`api::change`] also has the transactions that create and delete an object.
+//!
+//! To run the controller on Mechi or etcd, replace `Local::new(1)` by the following store. For a first try, start
+//! `mechi local`, and then `mechi-control up --endpoints 127.0.0.1:2379`. Your program depends on `mechi-controller`
+//! and `mechi-client`, which both do without their default features here, and on `tokio`. The examples also use
+//! `anyhow`.
 //!
 //! ```no_run
 //! use mechi_client::{Client, Config};
