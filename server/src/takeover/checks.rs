@@ -6,6 +6,7 @@
 use super::budget::Budget;
 use super::decide::{Log, Stage, Standing};
 use super::directory::{Directory, KEPT, REPLACE, Record};
+use super::listen_urls;
 use super::own_standing::{bootstrap, first_standing};
 use crate::config::Config;
 use crate::config::addresses::WITHOUT_CERTIFICATES;
@@ -17,8 +18,6 @@ use mechi_core::apply::state::State;
 use mechi_core::limits::MEMBERS_MAX;
 use mechi_core::store::tally::Tally;
 use mechi_etcd::directory::DATABASE;
-use std::io::ErrorKind;
-use std::net::TcpListener;
 
 /// Checks the flags against the data directory. It reads no data, so it is safe while etcd runs. Returns the warnings,
 /// or `None` if the directory is not etcd's.
@@ -102,20 +101,8 @@ pub(super) fn check_flags(config: &Config, directory: &Directory) -> Result<()> 
         "--force-new-cluster does not act on etcd's data directory: start without it. If etcd has lost its quorum \
          for good, recover it with etcd first"
     );
-    check_addresses(config)?;
+    listen_urls::check(config)?;
     directory.check()
-}
-
-/// Checks that the listen addresses belong to this machine. It binds port 0, since etcd may still hold the real ports.
-fn check_addresses(config: &Config) -> Result<()> {
-    let Config { listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls, .. } = config;
-    let listened = [listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls];
-    for url in listened.into_iter().flatten() {
-        let Some(ip) = url.bind_ip().ok().flatten().filter(|ip| !ip.is_unspecified()) else { continue };
-        let is_missing = TcpListener::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
-        ensure!(!is_missing, "cannot listen on {url}: this machine does not have the address {ip}");
-    }
-    Ok(())
 }
 
 /// Runs the new member's startup checks early, while going back to etcd is still possible. Returns the disk budget for

@@ -26,6 +26,10 @@ mod directory;
 mod prepared;
 mod reading;
 
+// The ports, and the etcd that still holds them.
+mod etcd_process;
+mod listen_urls;
+
 // The other members.
 mod evidence;
 mod fetch;

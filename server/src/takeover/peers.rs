@@ -152,20 +152,25 @@ impl Asker {
             timeout(time_limit, self.get(url, PROCESS_PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit)).await.ok()?.ok()
         };
 
-        // A machine may be unable to reach its own public address, so an advertised URL need not respond.
-        let mut is_here = is_advertised;
+        let mut is_reached = false;
         for (url, response) in urls.iter().zip(join_all(urls.iter().map(ask)).await) {
             match response {
-                Some((200, process)) if process == peer_info::PROCESS.to_string() => is_here = true,
+                Some((200, process)) if process == peer_info::PROCESS.to_string() => is_reached = true,
                 Some((200 | 404, _)) => bail!("another process runs at {url}, the peer URL of this member. {ADVICE}"),
                 _ => {}
             }
         }
 
-        match urls.first() {
-            Some(url) if !is_here => bail!("this member's peer URL is {url}, which does not lead here. {ADVICE}"),
-            _ => Ok(()),
+        // A machine may be unable to reach its own public address, so an advertised URL need not respond.
+        if !is_reached && let Some(url) = urls.first() {
+            ensure!(is_advertised, "this member's peer URL is {url}, which does not lead here. {ADVICE}");
+            tracing::warn!(
+                %url,
+                "this member does not reach itself at its peer URL: check --listen-peer-urls before you replace the \
+                 next member"
+            );
         }
+        Ok(())
     }
 
     /// Asks for a standing once. `known_program` remembers what runs at a URL that keeps responding with 404.

@@ -8,8 +8,10 @@ use super::budget::Budget;
 use super::checks::{check_flags, check_member};
 use super::converter::{Converter, Work};
 use super::directory::{Directory, KEPT, STATES};
+use super::etcd_process::EtcdProcess;
 use super::hashes::{self, Hash, NEWEST_REVISION};
 use super::limits::{KUBELET_TIME, READ_ATTEMPTS_MAX, RETRY_PAUSE, SWITCH_TIME};
+use super::listen_urls;
 use super::own_standing::first_standing;
 use super::peers::Asker;
 use super::prepared::Verify;
@@ -23,7 +25,6 @@ use mechi_etcd::database::Database;
 use mechi_etcd::directory::DATABASE;
 use mechi_etcd::{snapshot, wal};
 use mechi_proto::etcdserverpb::AlarmType;
-use rustix::fs::{major, minor};
 use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -40,12 +41,18 @@ use std::time::{Duration, Instant};
 pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Result<Vec<String>> {
     let directory = Directory::new(config);
     check_directory(config, &directory)?;
+
+    let database = directory.path(DATABASE).metadata().context("look at etcd's database")?;
+    let etcd = EtcdProcess::find(&database);
+    check_user(etcd.as_ref(), &database)?;
+
     let _lock = directory.lock()?;
     check_flags(config, &directory)?;
     let asker = Asker { config: Arc::new(config.clone()), tls: Sides::load(config)?.peers };
 
     report(&format!("reads {} and etcd's WAL", file.display()));
     let Running { stopped, hash, read_time } = read(&asker, &directory, file).await?;
+    let port_notes = check_ports(config, etcd.as_ref(), &stopped)?;
     let budget = check_member_and_space(config, &directory, &stopped)?;
     if let Some(obstacle) = &stopped.obstacle {
         bail!("a start would not count this member, since {obstacle}");
@@ -76,6 +83,7 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
         hash.value
     )];
     lines.extend(notes(config, &stopped));
+    lines.extend(port_notes);
 
     // With an anchor, a start reads only what has changed since. Estimate that from the time to open the preparation.
     let read_time = if stopped.anchor(hash.newest).is_some() { 2 * verified.open_time } else { read_time };
@@ -83,13 +91,18 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
     Ok(lines)
 }
 
-/// Checks that the data directory is still etcd's, and that this process runs as the same user as etcd.
+/// Checks that the data directory is still etcd's.
 fn check_directory(config: &Config, directory: &Directory) -> Result<()> {
     let shown = config.data_dir.display();
     ensure!(directory.current_record()?.is_none(), "mechi has taken {shown} over, or has begun to: start the member");
     ensure!(directory.is_etcds()?, "{shown} is no data directory of etcd: give etcd's flags and variables");
+    Ok(())
+}
 
-    let user = etcds_user(directory)?;
+/// Checks that this process runs as the same user as etcd. If etcd's process is not visible, the owner of its `database`
+/// counts. The directory's owner would be unreliable, since etcd may have access only through its group.
+fn check_user(etcd: Option<&EtcdProcess>, database: &fs::Metadata) -> Result<()> {
+    let user = etcd.and_then(EtcdProcess::user).unwrap_or(database.uid());
     ensure!(
         user == rustix::process::geteuid().as_raw(),
         "etcd runs as user {user}, and a start would have that user's permissions: run this as that user"
@@ -174,27 +187,21 @@ fn prepare_and_verify(
     Ok(Verified { keys: mvcc.live_keys(), open_time, index_time })
 }
 
-/// The user of the process that has locked etcd's database, or else the owner of that file. The directory's owner would
-/// be unreliable, since etcd may have access only through its group.
-fn etcds_user(directory: &Directory) -> Result<u32> {
-    let database = directory.path(DATABASE).metadata().context("look at etcd's database")?;
-    Ok(user_of_lock_holder(&database).unwrap_or(database.uid()))
-}
+/// Compares the listen URLs with the ports of the running etcd, and returns the warnings.
+fn check_ports(config: &Config, etcd: Option<&EtcdProcess>, stopped: &Stopped) -> Result<Vec<String>> {
+    let Some(etcds_ports) = etcd.and_then(EtcdProcess::ports) else {
+        return Ok(vec![
+            "not checked: whether the ports are etcd's or free, since etcd's process is not visible".into(),
+        ]);
+    };
 
-/// The effective user of the process that has locked a file, as far as `/proc` shows it.
-fn user_of_lock_holder(file: &fs::Metadata) -> Option<u32> {
-    // Each line names a process id and a `device:inode`, as in `1: FLOCK ADVISORY WRITE 4242 fd:01:1234 0 EOF`.
-    let locks = fs::read_to_string("/proc/locks").ok()?;
-    let file_id = format!("{:02x}:{:02x}:{}", major(file.dev() as _), minor(file.dev() as _), file.ino());
-    let process = locks.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, "FLOCK", _, "WRITE", process, locked, ..] if locked == file_id => Some(process),
-        _ => None,
-    })?;
+    listen_urls::check_ports_are_free(config, &etcds_ports)?;
+    if stopped.meta.members.len() > 1 {
+        listen_urls::check_peer_port(config, &etcds_ports)?;
+    }
 
-    // This line has the real user first, and then the effective one.
-    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
-    users.split_whitespace().nth(1)?.parse().ok()
+    let dropped_ports = listen_urls::dropped_ports(config, &etcds_ports);
+    Ok(dropped_ports.iter().map(|port| format!("warning: etcd listens on port {port}, and mechi would not")).collect())
 }
 
 /// Checks that these keys have etcd's hash.

@@ -181,7 +181,10 @@ async fn a_preparation_of_0_3_0_is_compared_record_by_record_and_used() {
 async fn what_a_start_refuses_is_refused_by_the_rehearsal_and_by_mechi_config_in_the_same_words() {
     let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
     let file = save(&site.members[0]);
-    let cases: [(&[&str], &str); 4] = [
+    let client_port_again = format!("--listen-metrics-urls=http://{}", site.members[0].endpoint());
+    let cases: [(&[&str], &str); 6] = [
+        (&[&client_port_again], "they need the same port"),
+        (&["--listen-metrics-urls=unix:///missing/socket"], "/missing is no folder"),
         (&["--auth-token=jwt,priv-key=/missing,sign-method=RS256"], "--auth-token"),
         (&["--enable-distributed-tracing", "--distributed-tracing-address=a^b:1"], "--distributed-tracing-address"),
         (&["--log-outputs=/missing/log"], "couldn't open sink"),
@@ -194,4 +197,28 @@ async fn what_a_start_refuses_is_refused_by_the_rehearsal_and_by_mechi_config_in
         command::output(Command::new(oracle::mechi()).arg("config").args(member.arguments())).fails_with(reason);
         command::output(Command::new(oracle::mechi()).args(member.arguments())).fails_with(reason);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rehearsal_compares_the_ports_of_its_flags_with_those_of_the_running_etcd() {
+    let mut site = Site::new(etcd_3_7("etcd"), 2, &[]).found().await;
+    let file = save(&site.members[0]);
+    let taken = format!("--listen-metrics-urls=http://{}", site.members[1].endpoint());
+    let member = &mut site.members[0];
+    assert!(!prepare(member, &file).ok().contains("port"));
+
+    member.flags = vec![taken];
+    prepare(member, &file).fails_with("Address already in use");
+
+    member.flags = vec!["--listen-peer-urls=http://127.0.0.1:0".into()];
+    prepare(member, &file).fails_with("--listen-peer-urls lacks that port");
+
+    member.flags = vec!["--listen-client-urls=http://127.0.0.1:0".into()];
+    assert!(prepare(member, &file).ok().contains("warning: etcd listens on port"));
+
+    // An operator who has skipped the rehearsal is warned by the start.
+    member.flags = vec!["--listen-peer-urls=http://127.0.0.1:0".into()];
+    site.run_mechi(0);
+    site.waits(0, "waits for").await;
+    site.members[0].log_with("does not reach itself at its peer URL");
 }
