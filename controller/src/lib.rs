@@ -3,8 +3,8 @@
 //!
 //! # A controller of your own
 //!
-//! This library has structs for five kinds: Namespace, Node, Pod, ReplicaSet and Deployment. For any other kind, such as
-//! a ConfigMap or a custom resource, use a Kubernetes client against `mechi-control up`.
+//! This library has structs for five kinds: Namespace, Node, Pod, ReplicaSet and Deployment. For any other kind, such
+//! as a ConfigMap or a custom resource, use a Kubernetes client against `mechi-control up`.
 //!
 //! A controller follows the store in a cache, queues the keys of the objects that change, and reconciles each key with
 //! a transaction. The cache may be stale, so the transaction guards what it was computed from. This controller gives
@@ -83,7 +83,7 @@
 //! # anyhow::Ok(())
 //! ```
 //!
-//! [`api::change`] also has the transactions that create and delete an object.
+//! In [`api::change`], `make` and `delete` build the transactions that create and delete an object.
 //!
 //! To run the controller on Mechi or etcd, replace `Local::new(1)` by the following store. For a first try, start
 //! `mechi local`, and then `mechi-control up --endpoints 127.0.0.1:2379`. Your program depends on `mechi-controller`

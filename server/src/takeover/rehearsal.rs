@@ -99,8 +99,8 @@ fn check_directory(config: &Config, directory: &Directory) -> Result<()> {
     Ok(())
 }
 
-/// Checks that this process runs as the same user as etcd. If etcd's process is not visible, the owner of its `database`
-/// counts. The directory's owner would be unreliable, since etcd may have access only through its group.
+/// Checks that this process runs as the same user as etcd. If etcd's process is not visible, the owner of its
+/// `database` counts. The directory's owner would be unreliable, since etcd may have access only through its group.
 fn check_user(etcd: Option<&EtcdProcess>, database: &fs::Metadata) -> Result<()> {
     let user = etcd.and_then(EtcdProcess::user).unwrap_or(database.uid());
     ensure!(
