@@ -19,10 +19,11 @@ use crate::fatal::end_process;
 use crate::limits::{PEER_FULL_DISK_PAUSE, PEER_MANIFEST_BYTES_MAX};
 use crate::storage::pinned_files::PART;
 use crate::storage::recovery::folder::{self, STORE_DIR};
+use crate::storage::recovery::free_space;
 use crate::storage::space;
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
-use mechi_core::keeper::bytes_to_install;
+use mechi_core::keeper::FetchSpace;
 use mechi_core::limits::STORE_SPARE_BYTES;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -176,13 +177,20 @@ async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) 
     }
 }
 
-/// Deletes expendable files until `bytes` are free. Fails if that is not enough.
-fn ensure_free(shared: &Shared, bytes: u64) -> Result<(), FetchError> {
+/// Frees space until the next step of a fetch fits. Fails if the remaining steps cannot fit.
+fn ensure_free(shared: &Shared, need: FetchSpace) -> Result<(), FetchError> {
     let config = &shared.config;
-    while let Some(size) = space::size_of(config.disk.root()).filter(|size| size.free < bytes) {
-        let has_freed = (config.free_spare)(bytes - size.free);
+    while let Some(size) = space::size_of(config.disk.root()) {
+        // A ballast that cannot be measured is not counted on.
+        let ballast_bytes = free_space::ballast_bytes(&config.disk).ok().flatten().unwrap_or(0);
+        let release_bytes = need.ballast_to_release(size.free, ballast_bytes);
+        if release_bytes == Some(0) {
+            break;
+        }
+
+        let has_freed = (config.free_spare)(release_bytes.unwrap_or(0));
         if !has_freed {
-            return Err(FetchError::Full(format!("{bytes} bytes must be free, and {} are", size.free)));
+            return Err(FetchError::Full(format!("{} bytes must be free, and {} are", need.total_bytes(), size.free)));
         }
     }
     Ok(())
@@ -217,12 +225,13 @@ impl SnapshotFetch {
         let missing = self.missing_chunks(&manifest).await?;
         // If the chunks do not fit, their temporary files from earlier attempts are removed too.
         self.file_names.extend(missing.iter().map(|chunk| temporary_name(&chunk.name())));
-        self.make_room(&manifest, &missing).await?;
 
-        self.file_names.extend(missing.iter().map(Chunk::name));
-        for chunk in &missing {
+        for (position, chunk) in missing.iter().enumerate() {
+            self.make_room(&manifest, &missing[position..]).await?;
+            self.file_names.push(chunk.name());
             self.fetch_chunk(&mut puller, chunk).await?;
         }
+        self.make_room(&manifest, &[]).await?;
 
         let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
         self.commit_manifest(manifest).await?;
@@ -266,7 +275,7 @@ impl SnapshotFetch {
     /// Pulls the manifest to its temporary name, and checks that it is the offered one.
     async fn fetch_manifest(&mut self, puller: &mut Puller, name: &str) -> Result<Manifest, FetchError> {
         // Make room for the manifest now. The room that the chunks need is known only once the manifest has arrived.
-        self.run_blocking(|shared| ensure_free(shared, STORE_SPARE_BYTES)).await?;
+        self.run_blocking(|shared| ensure_free(shared, FetchSpace::at_once(STORE_SPARE_BYTES))).await?;
 
         // Do not resume a partial manifest. It may have come from another member, whose manifest has the same name but
         // different content.
@@ -322,15 +331,15 @@ impl SnapshotFetch {
         .await
     }
 
-    /// Makes room for the chunks, and for the database that the next start must rebuild from them.
+    /// Makes room for the first of the `missing` chunks. If there is none, makes room for the database that the next
+    /// start must rebuild from the snapshot.
     async fn make_room(&self, manifest: &Manifest, missing: &[Chunk]) -> Result<(), FetchError> {
         let snapshot_bytes = manifest.bytes();
-        let missing_bytes = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
+        let missing = missing.to_vec();
 
         self.run_blocking(move |shared| {
             let database_bytes = folder::bytes(&shared.config.disk.resolve(STORE_DIR));
-            let install_bytes = bytes_to_install(snapshot_bytes, missing_bytes, database_bytes);
-            ensure_free(shared, install_bytes.saturating_add(shared.config.reserve_bytes))
+            ensure_free(shared, FetchSpace::new(snapshot_bytes, &missing, database_bytes, shared.config.reserve_bytes))
         })
         .await
     }

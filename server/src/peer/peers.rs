@@ -74,8 +74,8 @@ pub struct PeersConfig {
     pub snapshot_silence: Duration,
     /// Bytes of the disk that a fetched snapshot must leave free, for the WAL and the database.
     pub reserve_bytes: u64,
-    /// Deletes expendable files to make room for a snapshot. It gets the number of missing bytes, and returns whether
-    /// it has freed any.
+    /// Deletes expendable files to make room for a snapshot. If there are none, it releases the given bytes of
+    /// ballast. It returns whether it has freed any space.
     pub free_spare: Arc<dyn Fn(u64) -> bool + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,

@@ -161,8 +161,8 @@ impl Space {
         self.is_wal_waiting.store(false, Relaxed);
     }
 
-    /// Frees space for a peer's snapshot, and returns whether any was freed. The ballast is shrunk only if it is large
-    /// enough to provide all of the `missing_bytes`.
+    /// Frees space for a peer's snapshot, and returns whether any was freed. The ballast is shrunk only if there is
+    /// no expendable file, and if it can provide all of the `missing_bytes`.
     pub fn free_spare(&self, missing_bytes: u64) -> bool {
         let mut grows_from = self.ballast_grows_from.lock();
         if self.delete_spare() {

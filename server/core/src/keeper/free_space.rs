@@ -24,9 +24,6 @@ use std::time::Duration;
 /// On a tight disk, a snapshot is due once the WAL reaches 1/n of the size of the live data.
 const TIGHT_LOG_FRACTION: u64 = 8;
 
-/// The database that is built from a peer's snapshot is larger than the snapshot by 1/n.
-const DATABASE_OVERHEAD_FRACTION: u64 = 8;
-
 /// The free space of a member's disks, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreeSpace {
@@ -36,13 +33,6 @@ pub struct FreeSpace {
     pub wal: Option<u64>,
     /// The size of the ballast, which is not free.
     pub ballast: u64,
-}
-
-/// The free space needed to install a peer's snapshot: room for the chunks that are `missing` locally, and for
-/// rebuilding the current `database` from the `snapshot`. All arguments are sizes in bytes.
-pub fn bytes_to_install(snapshot: u64, missing: u64, database: u64) -> u64 {
-    let rebuilt = snapshot.saturating_add(snapshot / DATABASE_OVERHEAD_FRACTION);
-    missing.saturating_add(rebuilt.saturating_sub(database))
 }
 
 /// The free space that a member needs to accept growth, if it has `live` bytes of data and no ballast or WAL yet.

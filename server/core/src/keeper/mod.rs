@@ -23,6 +23,7 @@ mod policy;
 mod usage;
 mod free_space;
 mod ballast;
+mod fetch_space;
 mod disk_bound;
 mod flushing;
 mod snapshot_schedule;
@@ -34,7 +35,8 @@ mod sweeping;
 mod merging;
 mod caching;
 
-pub use free_space::{FreeSpace, bytes_to_grow, bytes_to_install};
+pub use fetch_space::FetchSpace;
+pub use free_space::{FreeSpace, bytes_to_grow};
 pub use host::{Event, Host};
 pub use pacing::Pause;
 pub use policy::{MemoryBudget, Policy};

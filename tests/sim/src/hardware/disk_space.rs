@@ -76,12 +76,6 @@ impl DiskSpace {
         fits
     }
 
-    /// Shrinks the ballast until `bytes` are free. Returns false, and changes nothing, if the ballast is too small.
-    pub(crate) fn make_room(&self, disk: &SimDisk, bytes: u64) -> bool {
-        let missing = self.free_bytes(disk).map_or(0, |free| bytes.saturating_sub(free));
-        self.ballast_bytes().checked_sub(missing).is_some_and(|rest| self.resize_ballast(disk, rest))
-    }
-
     fn capacity(&self) -> Option<u64> {
         self.size.into_iter().chain(self.capacity_while_shared.get()).min()
     }

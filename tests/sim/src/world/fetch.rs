@@ -8,9 +8,10 @@ use crate::config::options::STORE_SPARE_BYTES;
 use crate::hardware::SNAP_DIR;
 use crate::hardware::machine::Machine;
 use crate::process::Process;
-use crate::tested_core::disk;
 use crate::tested_core::disk::sim::SimDisk;
-use crate::tested_core::keeper::bytes_to_install;
+use crate::tested_core::disk::{self, Disk};
+use crate::tested_core::keeper::FetchSpace;
+use crate::tested_core::snapshot::chunk::Chunk;
 use crate::tested_core::snapshot::manifest::Manifest;
 use crate::tested_core::snapshot::{self, chunk};
 use crate::tested_core::types::Index;
@@ -53,15 +54,20 @@ impl Fetch {
         Self { source, index, manifest: None, fetched_chunks: 0 }
     }
 
-    /// Makes room for the rest of the snapshot, its database, and the WAL segment of the next start. Returns whether
-    /// there is enough.
+    /// Makes room for the next step. Returns whether there is enough for the rest of the snapshot, its database, and
+    /// the WAL segment of the next start.
     pub(super) fn make_room(&self, source: &Process, receiver: &Machine) -> bool {
+        let Machine { disk, space, .. } = receiver;
         let Some(manifest) = self.manifest.as_ref().or(source.snapshot_at(self.index)) else { return true };
+        let Some(free_bytes) = space.free_bytes(disk) else { return true };
 
-        let missing = manifest.chunks[self.fetched_chunks..].iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
-        let reserve = STORE_SPARE_BYTES + source.options.first_segment_reserve();
-        let needed = bytes_to_install(manifest.bytes(), missing, receiver.space.database_bytes()) + reserve;
-        receiver.space.make_room(&receiver.disk, needed)
+        let is_missing = |chunk: &&Chunk| disk.open(&disk::join(SNAP_DIR, &chunk.name())).is_err();
+        let missing: Vec<Chunk> = manifest.chunks[self.fetched_chunks..].iter().filter(is_missing).copied().collect();
+        let reserve_bytes = STORE_SPARE_BYTES + source.options.first_segment_reserve();
+        let need = FetchSpace::new(manifest.bytes(), &missing, space.database_bytes(), reserve_bytes);
+
+        let Some(release_bytes) = need.ballast_to_release(free_bytes, space.ballast_bytes()) else { return false };
+        space.resize_ballast(disk, space.ballast_bytes() - release_bytes)
     }
 
     /// Copies the next file to `target`. The fetch fails if the source has no intact copy.
