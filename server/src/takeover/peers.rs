@@ -12,12 +12,13 @@ use crate::config::urls::Url;
 use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
 use crate::member::peer_probe::{self, Found};
 use crate::member::{peer_client, peer_info};
-use crate::peer::Transport;
+use crate::peer::{self, Transport};
 use crate::tls::Tls;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mechi_core::snapshot::manifest::Manifest;
+use mechi_net::http;
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -74,6 +75,19 @@ pub(super) type Heard = BTreeMap<Peer, Result<Answer, NoAnswer>>;
 /// The standing that this member tells its peers; `None` while it reads etcd's files.
 pub(super) type Published = Arc<Mutex<Option<Standing>>>;
 
+/// A connection to a peer URL.
+type Connection = http::Connection<peer::Connection>;
+
+/// What a member remembers between two polls of a peer URL.
+#[derive(Default)]
+struct PollState {
+    /// What runs at a URL that keeps responding with 404.
+    known_program: Option<NoAnswer>,
+    /// The connection of the last poll, if a Mechi has responded. A TLS handshake for each poll would take a third of
+    /// the CPU during the switch.
+    connection: Option<Connection>,
+}
+
 /// Sends requests to peer URLs.
 #[derive(Clone)]
 pub(super) struct Asker {
@@ -113,10 +127,10 @@ impl Asker {
 
     /// Asks one peer again and again, and puts each answer into `heard`.
     async fn poll(&self, peer: Peer, published: &Published, heard: &Mutex<Heard>) {
-        let mut known_program = None;
+        let mut state = PollState::default();
         let mut polls_fast_until = Instant::now();
         loop {
-            let answer = self.ask(&peer.url, &mut known_program).await;
+            let answer = self.ask(&peer.url, &mut state).await;
 
             // Poll quickly while either side is switching, or while the peer is about to publish its standing.
             let is_urgent = match &answer {
@@ -173,11 +187,10 @@ impl Asker {
         Ok(())
     }
 
-    /// Asks for a standing once. `known_program` remembers what runs at a URL that keeps responding with 404.
-    async fn ask(&self, url: &Url, known_program: &mut Option<NoAnswer>) -> Result<Answer, NoAnswer> {
-        let earlier_program = known_program.take();
-        let time_limit = self.transport().timeouts.first_response(url);
-        let response = self.get(url, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await;
+    /// Asks for a standing once.
+    async fn ask(&self, url: &Url, state: &mut PollState) -> Result<Answer, NoAnswer> {
+        let earlier_program = state.known_program.take();
+        let response = self.get_standing(url, &mut state.connection).await;
         let (status, body) = response.map_err(|why| NoAnswer::Failed(format!("{why:#}")))?;
 
         match status {
@@ -185,11 +198,32 @@ impl Asker {
                 .map_err(|why| NoAnswer::Failed(format!("its response cannot be read: {why}"))),
             503 => Err(NoAnswer::StillReading),
             404 => {
-                *known_program = if earlier_program.is_some() { earlier_program } else { self.identify(url).await };
-                Err(known_program.clone().unwrap_or(NoAnswer::UnknownProgram))
+                state.known_program =
+                    if earlier_program.is_some() { earlier_program } else { self.identify(url).await };
+                Err(state.known_program.clone().unwrap_or(NoAnswer::UnknownProgram))
             }
             _ => Err(NoAnswer::Failed(peer_client::unexpected(status, &body))),
         }
+    }
+
+    /// Requests [`PATH`] on the `kept` connection or, if that fails, on a new one.
+    async fn get_standing(&self, url: &Url, kept: &mut Option<Connection>) -> Result<(u16, Bytes)> {
+        let time_limit = self.transport().timeouts.first_response(url);
+        if let Some(connection) = kept
+            && let Ok(response) = get_on(connection, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await
+        {
+            return Ok(response);
+        }
+        *kept = None;
+
+        let mut connection = self.connect(url).await?;
+        let (status, body) = get_on(&mut connection, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await?;
+
+        // An etcd is about to be replaced, perhaps at another address. A poll on its connection could then hang.
+        if matches!(status, 200 | 503) {
+            *kept = Some(connection);
+        }
+        Ok((status, body))
     }
 
     /// Finds out which program runs at a URL that does not serve [`PATH`]; `None` if the probe fails.
@@ -218,19 +252,32 @@ impl Asker {
 
     /// Sends a GET on a new connection, and returns the status and the body of the response.
     async fn get(&self, url: &Url, path: &str, bytes_max: usize, time_limit: Duration) -> Result<(u16, Bytes)> {
+        get_on(&mut self.connect(url).await?, path, bytes_max, time_limit).await
+    }
+
+    async fn connect(&self, url: &Url) -> Result<Connection> {
         let stream = self.transport().dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => anyhow!("connection refused"),
             _ => error.into(),
         })?;
-
-        let response = mechi_net::http::send(stream, mechi_net::http::request(HOST, path), String::new(), bytes_max);
-        let response = timeout(time_limit, response).await.ok();
-        response.with_context(|| format!("no response within {time_limit:?}"))?.map_err(anyhow::Error::from_boxed)
+        Connection::new(stream).await.map_err(anyhow::Error::from_boxed)
     }
 
     pub(super) fn transport(&self) -> Transport<'_> {
         Transport::brief(&self.config, self.tls.as_deref())
     }
+}
+
+/// Sends a GET, and returns the status and the body of the response.
+async fn get_on(
+    connection: &mut Connection,
+    path: &str,
+    bytes_max: usize,
+    time_limit: Duration,
+) -> Result<(u16, Bytes)> {
+    let response = connection.send(http::request(HOST, path), String::new(), bytes_max);
+    let response = timeout(time_limit, response).await.ok();
+    response.with_context(|| format!("no response within {time_limit:?}"))?.map_err(anyhow::Error::from_boxed)
 }
 
 /// Whether a member is in the middle of the switch, while writes may be paused.
