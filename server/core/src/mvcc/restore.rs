@@ -77,6 +77,11 @@ impl Restore {
         Ok(Self { revision, compact_revision, rows: Vec::new() })
     }
 
+    /// Allocates room for this many `records` at once, which is faster than growing.
+    pub fn reserve(&mut self, records: usize) {
+        self.rows.reserve_exact(records);
+    }
+
     /// Takes the next record.
     ///
     /// # Errors

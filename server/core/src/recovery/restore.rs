@@ -27,6 +27,7 @@ use crate::store::tally::Tally;
 /// [`Fatal::EngineLost`] if a key frame is damaged, or if the records do not match the checkpoint's checksums.
 pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> Result<(State, Catalog), Fatal> {
     let mut restore = Restore::new(checkpoint.meta.revision, checkpoint.meta.compact_revision)?;
+    restore.reserve(checkpoint.expected_records());
     checkpoint.read_keys(store, &mut |head| restore.push(head))?;
     let restored = restore.finish()?;
 

@@ -26,6 +26,9 @@ const PLACE: Place = Place { generation: 0, block: 0 };
 /// reading a frame.
 const FRAME_COST_BYTES: usize = 4 << 10;
 
+/// The most records that a start allocates room for in advance. The room for more grows as they are read.
+const EXPECTED_RECORDS_MAX: u64 = 1 << 22;
+
 /// The database at one applied index.
 #[derive(Debug)]
 pub struct Checkpoint {
@@ -125,6 +128,11 @@ impl Checkpoint {
             unsealed: Vec::new(),
             merging: None,
         })
+    }
+
+    /// How many records to allocate room for before [`Checkpoint::read_keys`], which has yet to check the tally.
+    pub fn expected_records(&self) -> usize {
+        self.tally.records.min(EXPECTED_RECORDS_MAX) as usize
     }
 
     /// Reads all key frames of a loaded checkpoint, and rebuilds each generation's list of revisions from them. Calls

@@ -30,6 +30,7 @@ use mechi_core::types::Revision;
 use mechi_core::types::record::Record;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::{BTreeSet, HashSet};
+use std::thread;
 
 /// The manifest of the chunks, in [`STATES`].
 const MANIFEST: &str = "prepared";
@@ -277,7 +278,11 @@ impl Prepared {
             self.catalog.append(&self.store, &read_chunk(&self.disk, STATES, chunk)?)?;
         }
         self.catalog.checkpoint(&self.store, state.meta.clone(), state.tally)?.commit(&self.store)?;
-        self.close()?;
+
+        // Writes are paused, and freeing a million heads takes a noticeable fraction of a second. If no thread can be
+        // started, `spawn` frees them here.
+        let heads = self.close()?;
+        drop(thread::Builder::new().name("takeover-free".into()).spawn(move || drop(heads)));
         Ok(true)
     }
 }
@@ -327,7 +332,7 @@ fn load_database(store: &SledStore, manifest: &Manifest) -> Result<(Catalog, Vec
     ensure!(checkpoint.tally == manifest.tally, "its database has other records than its chunks");
     checkpoint.remove_others(store)?;
 
-    let mut heads = Vec::new();
+    let mut heads = Vec::with_capacity(checkpoint.expected_records());
     checkpoint.read_keys(store, &mut |head| {
         heads.push(head);
         Ok(())
