@@ -157,7 +157,10 @@ impl Directory {
         let folder = File::open(self.disk.root()).with_context(|| format!("open data directory {shown}"))?;
         match flock(&folder, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                bail!("data directory {shown} is in use by another process, such as `mechi prepare`: let that end")
+                bail!(
+                    "data directory {shown} is in use by another process. If that is `mechi prepare`, let it end. If \
+                     it is a member that waits for the others, it has prepared itself: leave it running"
+                )
             }
             locked => locked.map(|()| folder).with_context(|| format!("lock data directory {shown}")),
         }

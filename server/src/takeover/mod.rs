@@ -321,7 +321,8 @@ impl<'a> Takeover<'a> {
         let read = spawn_blocking(move || reading::read(&directory, &converter)).await?;
         let Reading { stopped, is_anchored } = read.map_err(|why| {
             anyhow!(
-                "take etcd's data directory {} over: {why:#}. It is unchanged. If it is a copy, copy it again. \
+                "take etcd's data directory {} over: {why:#}. It is unchanged. If the WAL is the cause, check that \
+                 --wal-dir is etcd's. If it is a copy, copy it again. \
                  {REPLACE}. Otherwise start etcd here again: it removes an interrupted write from its WAL, and other \
                  damage must be repaired under etcd",
                 self.config.data_dir.display()
