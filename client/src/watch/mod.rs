@@ -87,6 +87,8 @@ impl Batch {
 
 impl Watch {
     /// Waits for the next batch; `None` after an error.
+    ///
+    /// It may be cancelled, as in `tokio::select!`: a batch leaves the watch only when this call returns it.
     pub async fn next(&mut self) -> Option<Result<Batch, Error>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
