@@ -117,25 +117,42 @@ impl Gauge {
     /// Reads the current usage. If no cgroup sets a limit, only this process's memory is counted, because such a cgroup
     /// may contain a whole login session.
     pub fn read(&self) -> Usage {
-        let limit = self.group_limit().filter(|bytes| *bytes < self.machine_bytes);
-        let charged = limit.and_then(|_| self.group_charge()).or_else(platform::anonymous_bytes);
-        Usage { limit_bytes: limit.unwrap_or(self.machine_bytes), charged_bytes: charged.unwrap_or(0) }
+        let lowest = self.lowest_limit().filter(|limit| limit.bytes < self.machine_bytes);
+        let charged = lowest.and_then(|limit| limit.charge()).or_else(platform::anonymous_bytes);
+        let limit_bytes = lowest.map_or(self.machine_bytes, |limit| limit.bytes);
+        Usage { limit_bytes, charged_bytes: charged.unwrap_or(0) }
     }
 
-    fn group_limit(&self) -> Option<u64> {
-        let files = self.groups.iter().flat_map(|(group, version)| version.limits.iter().map(|name| group.join(name)));
-        // A file that contains `max` sets no limit. It fails to parse, and is skipped.
-        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
+    /// The lowest limit of any group. Of equal limits, it is the outermost, since that group is charged the most.
+    fn lowest_limit(&self) -> Option<GroupLimit<'_>> {
+        let mut limits = Vec::new();
+        for (group, version) in self.groups.iter().rev() {
+            for name in version.limits {
+                // A file that contains `max` sets no limit. It fails to parse, and is skipped.
+                if let Some(bytes) = read(&group.join(name)).and_then(|text| text.trim().parse().ok()) {
+                    limits.push(GroupLimit { bytes, group, version });
+                }
+            }
+        }
+        limits.into_iter().min_by_key(|limit| limit.bytes)
     }
+}
 
-    /// The unreclaimable memory of the innermost cgroup whose `memory.stat` reports it.
-    fn group_charge(&self) -> Option<u64> {
-        self.groups.iter().find_map(|(group, version)| {
-            let figures = read(&group.join("memory.stat"))?;
-            let lines = figures.lines().filter_map(|line| line.split_once(' '));
-            let charges = lines.filter(|(name, _)| version.charges.contains(name));
-            charges.filter_map(|(_, bytes)| bytes.parse().ok()).reduce(u64::saturating_add)
-        })
+/// A memory limit, and the cgroup that sets it.
+#[derive(Clone, Copy)]
+struct GroupLimit<'a> {
+    bytes: u64,
+    group: &'a Path,
+    version: &'a CgroupVersion,
+}
+
+impl GroupLimit<'_> {
+    /// The unreclaimable memory that counts against the limit, also that of other processes and of the groups below.
+    fn charge(&self) -> Option<u64> {
+        let figures = read(&self.group.join("memory.stat"))?;
+        let lines = figures.lines().filter_map(|line| line.split_once(' '));
+        let charges = lines.filter(|(name, _)| self.version.charges.contains(name));
+        charges.filter_map(|(_, bytes)| bytes.parse().ok()).reduce(u64::saturating_add)
     }
 }
 
@@ -183,6 +200,20 @@ mod tests {
             ("sys/fs/cgroup/slice/memory.stat", "anon 2900\n"),
         ]);
         assert_eq!(found, Usage { limit_bytes: 2000, charged_bytes: 503 });
+    }
+
+    #[test]
+    fn a_parents_limit_is_compared_with_the_charge_of_all_groups_below_it() {
+        for own_limit in ["max\n", "3000\n", "4000\n"] {
+            let found = usage(&[
+                ("proc/self/cgroup", "0::/slice/unit\n"),
+                ("sys/fs/cgroup/slice/unit/memory.max", own_limit),
+                ("sys/fs/cgroup/slice/unit/memory.stat", "anon 100\n"),
+                ("sys/fs/cgroup/slice/memory.max", "3000\n"),
+                ("sys/fs/cgroup/slice/memory.stat", "anon 2900\n"),
+            ]);
+            assert_eq!(found, Usage { limit_bytes: 3000, charged_bytes: 2900 }, "{own_limit}");
+        }
     }
 
     #[test]
