@@ -176,6 +176,12 @@ pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>
         ));
     }
 
+    let common_names = list(flags, "peer-cert-allowed-cn");
+    if !common_names.is_empty() && file(flags, PEERS.authorities).is_none() {
+        let reason = "--peer-cert-allowed-cn needs --peer-trusted-ca-file: without it no certificate is asked for";
+        return Err(("peer-cert-allowed-cn", reason.into()));
+    }
+
     let Some(mut tls) = read(flags, &PEERS, data_dir, urls)? else { return Ok(None) };
     tls.ca_key = ca_key;
 
@@ -197,7 +203,7 @@ pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>
     let client_pair = pair(flags, "peer-client-cert-file", "peer-client-key-file")?;
     tls.dialling = Some(client_pair.unwrap_or_else(|| tls.pair.clone()));
 
-    tls.common_names = list(flags, "peer-cert-allowed-cn");
+    tls.common_names = common_names;
     if !tls.common_names.is_empty() && !tls.host_names.is_empty() {
         let reason = "--peer-cert-allowed-cn and --peer-cert-allowed-hostname exclude each other";
         return Err(("peer-cert-allowed-cn", reason.into()));
@@ -401,6 +407,16 @@ mod tests {
         let both = [&PEER_PAIR[..], &["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"]].concat();
         assert!(peers(&both).unwrap_err().1.contains("exclude each other"));
         assert_eq!((clients(&[]), peers(&[])), (Ok(None), Ok(None)));
+    }
+
+    #[test]
+    fn allowed_names_of_peers_are_refused_where_no_certificate_is_asked_for() {
+        for names in ["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=a"] {
+            for args in [&[names][..], &[names, "--peer-auto-tls"]] {
+                let (flag, _) = peers(args).unwrap_err();
+                assert!(names.contains(flag), "{args:?}");
+            }
+        }
     }
 
     #[test]
