@@ -46,6 +46,9 @@ pub const REPLICATED_REQUEST_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX - 2 * ENT
 /// member stops.
 pub const STATE_BYTES_MAX: usize = 1 << 30;
 
+/// The most records that a start allocates room for in advance. The room for more grows as they are read.
+pub const EXPECTED_RECORDS_MAX: u64 = 1 << 22;
+
 /// Join tokens that have not expired; more are refused.
 pub const JOIN_TOKENS_MAX: usize = 64;
 

@@ -13,7 +13,7 @@ use super::frame::{self, Kind, Place};
 use super::generation::{Frame, Generation, records_in};
 use super::tally::Tally;
 use crate::feature_level;
-use crate::limits::{STATE_BYTES_MAX, STORE_SLICE_BYTES};
+use crate::limits::{EXPECTED_RECORDS_MAX, STATE_BYTES_MAX, STORE_SLICE_BYTES};
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
@@ -25,9 +25,6 @@ const PLACE: Place = Place { generation: 0, block: 0 };
 /// A [`Scan`] rounds the bytes that it takes from each frame up to a multiple of this, to account for the fixed cost of
 /// reading a frame.
 const FRAME_COST_BYTES: usize = 4 << 10;
-
-/// The most records that a start allocates room for in advance. The room for more grows as they are read.
-const EXPECTED_RECORDS_MAX: u64 = 1 << 22;
 
 /// The database at one applied index.
 #[derive(Debug)]
