@@ -21,7 +21,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(28, "R2")],
+        &[Simulator(3, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(0, "D2"), Damage("acknowledged up to")],
+        &[Simulator(4, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
@@ -77,7 +77,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(11, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(3, "D1"), Images("second open: corrupt WAL")],
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
@@ -143,7 +143,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "dedupe_forgotten_at_open",
         "a restored state forgets which batches it has taken",
-        &[Simulator(2, "H1")],
+        &[Simulator(0, "H1")],
         &[instead("apply/state.rs", "Windows::from_meta(meta.windows)", "Windows::from_meta(Vec::new())")],
     ),
     // The order of effects.
@@ -179,7 +179,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
-        &[Simulator(16, "raft takes a change that was checked before")],
+        &[Simulator(40, "raft takes a change that was checked before")],
         &[instead("raft/conf_changes.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
@@ -226,7 +226,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(106, "K3")],
+        &[Simulator(45, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -304,7 +304,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "tombstone_dropped_at_compact_revision",
         "a deletion at the compact revision is forgotten",
-        &[Simulator(14, "W5")],
+        &[Simulator(85, "W5")],
         &[
             instead("mvcc/key_index.rs", "self.main < compact_revision", "self.main <= compact_revision"),
             always(
@@ -333,7 +333,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(10, "W7")],
+        &[Simulator(3, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
@@ -371,7 +371,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "slow_watcher_skips",
         "a slow watcher goes on behind what it had no room for",
-        &[Simulator(2, "W5")],
+        &[Simulator(4, "W5")],
         &[instead("watch/deliver.rs", "self.mark_lagging(slot, missed);", "self.mark_lagging(slot, slice.end + 1);")],
     ),
     mutant(
@@ -400,7 +400,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(42, "V5")],
+        &[Simulator(95, "V5")],
         &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
     ),
     mutant(
@@ -428,7 +428,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ballast_kept",
         "the keeper gets none of the ballast, so freeing space needs free space",
-        &[Simulator(14, "V10")],
+        &[Simulator(9, "V10")],
         &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
     ),
     mutant(
