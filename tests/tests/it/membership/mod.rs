@@ -170,8 +170,12 @@ async fn a_learner_serves_and_is_promoted_on_request() {
     assert_eq!(&learner.get("a").await.expect("reads").kvs[0].value[..], b"1");
     assert!(learner.status().await.expect("answers").is_learner);
     cluster.take_in(server);
-    // A follower has to ask the leader.
-    learner.cluster.member_promote(pb::MemberPromoteRequest { id }).await.expect("it is in sync");
+    // A follower has to ask the leader, which refuses until the learner's last acknowledgement has reached it.
+    until("it is in sync", async || {
+        let promoted = learner.cluster.member_promote(pb::MemberPromoteRequest { id }).await;
+        promoted.inspect_err(|refused| assert!(refused.message().ends_with("in sync with leader"), "{refused}"))
+    })
+    .await;
     cluster.wait_for_vote(id).await;
     assert!(cluster.list().await.iter().all(|member| !member.is_learner));
 }
