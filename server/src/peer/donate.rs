@@ -37,7 +37,7 @@ impl Peers {
         let member = peers.shared.add_idle_member(donor, urls);
 
         // A fetch aborts as soon as `wanted` differs from its own offer, so store the offer there first.
-        let offer = Offer { from: donor, index, term };
+        let offer = Offer { from: donor, index, term, keeps_reserves: false };
         peers.shared.wanted.send_replace(Some(offer.clone()));
         SnapshotFetch::new(peers.shared.clone(), offer).run(&member).await.map_err(|error| error.to_string())
     }

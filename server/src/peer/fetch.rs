@@ -45,6 +45,15 @@ pub(super) struct Offer {
     pub(super) from: MemberId,
     pub(super) index: Index,
     pub(super) term: Term,
+    /// Whether the quorum commits without this member, which must then keep room for a later snapshot.
+    pub(super) keeps_reserves: bool,
+}
+
+impl Offer {
+    /// Whether both offer the same files from the same member.
+    pub(super) fn is_same_snapshot(&self, other: &Self) -> bool {
+        (self.from, self.index, self.term) == (other.from, other.index, other.term)
+    }
 }
 
 /// A snapshot that did not fit on the disk. Raft offers it again with each heartbeat, and each fetch would write its
@@ -188,13 +197,18 @@ fn ensure_free(shared: &Shared, need: FetchSpace) -> Result<(), FetchError> {
             break;
         }
 
-        let has_freed = (config.free_spare)(release_bytes.unwrap_or(0));
+        // If even the whole ballast would not suffice, it stays, and only expendable files can help.
+        let ballast_to_release = release_bytes.unwrap_or(0);
+        let has_freed = (config.free_spare)(ballast_to_release);
         if !has_freed {
             return Err(FetchError::Full(format!("{} bytes must be free, and {} are", need.total_bytes(), size.free)));
         }
     }
     Ok(())
 }
+
+/// [`FetchSpace::new`] or [`FetchSpace::keeping_reserves`].
+type Measure = fn(u64, &[Chunk], u64, u64) -> FetchSpace;
 
 /// The fetch of one snapshot.
 pub(super) struct SnapshotFetch {
@@ -226,12 +240,15 @@ impl SnapshotFetch {
         // If the chunks do not fit, their temporary files from earlier attempts are removed too.
         self.file_names.extend(missing.iter().map(|chunk| temporary_name(&chunk.name())));
 
+        if self.offer.keeps_reserves {
+            self.make_room(FetchSpace::keeping_reserves, &manifest, &missing).await?;
+        }
         for (position, chunk) in missing.iter().enumerate() {
-            self.make_room(&manifest, &missing[position..]).await?;
+            self.make_room(FetchSpace::new, &manifest, &missing[position..]).await?;
             self.file_names.push(chunk.name());
             self.fetch_chunk(&mut puller, chunk).await?;
         }
-        self.make_room(&manifest, &[]).await?;
+        self.make_room(FetchSpace::new, &manifest, &[]).await?;
 
         let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
         self.commit_manifest(manifest).await?;
@@ -333,13 +350,13 @@ impl SnapshotFetch {
 
     /// Makes room for the first of the `missing` chunks. If there is none, makes room for the database that the next
     /// start must rebuild from the snapshot.
-    async fn make_room(&self, manifest: &Manifest, missing: &[Chunk]) -> Result<(), FetchError> {
+    async fn make_room(&self, measure: Measure, manifest: &Manifest, missing: &[Chunk]) -> Result<(), FetchError> {
         let snapshot_bytes = manifest.bytes();
         let missing = missing.to_vec();
 
         self.run_blocking(move |shared| {
             let database_bytes = folder::bytes(&shared.config.disk.resolve(STORE_DIR));
-            ensure_free(shared, FetchSpace::new(snapshot_bytes, &missing, database_bytes, shared.config.reserve_bytes))
+            ensure_free(shared, measure(snapshot_bytes, &missing, database_bytes, shared.config.reserve_bytes))
         })
         .await
     }

@@ -175,7 +175,7 @@ impl Receiving {
             }
             Some(Message::Digest(Digest { index, chain })) => input(Input::Digest { from, index, chain }),
             Some(Message::Offer(offer)) => {
-                let offer = Offer { from, index: offer.index, term: offer.term };
+                let offer = Offer { from, index: offer.index, term: offer.term, keeps_reserves: offer.keeps_reserves };
                 // A new offer replaces the previous one. Repeating the current offer does not disturb its fetch.
                 self.shared.wanted.send_replace(Some(offer));
             }

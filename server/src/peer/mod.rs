@@ -84,6 +84,8 @@ pub enum Outgoing {
         index: Index,
         /// Its term.
         term: Term,
+        /// Whether the member must keep room on its disk for a later snapshot.
+        keeps_reserves: bool,
     },
 }
 

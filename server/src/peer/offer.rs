@@ -33,7 +33,7 @@ pub(super) struct Answer {
 /// The inputs of the task.
 pub(super) struct Queues {
     /// The snapshots to offer, each by the index and term of its last entry.
-    pub(super) offers: mpsc::Receiver<(Index, Term)>,
+    pub(super) offers: mpsc::Receiver<SnapshotOffer>,
     pub(super) answers: mpsc::Receiver<Answer>,
 }
 
@@ -54,8 +54,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
                 request = queues.offers.recv() => request,
             },
         };
-        let Some((index, term)) = request else { break };
-        let offer = SnapshotOffer { index, term };
+        let Some(offer) = request else { break };
 
         let began = Instant::now();
         in_flight_gauge().inc();
@@ -73,7 +72,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
 
 /// Reports the result of an offer to the log, the metrics and raft.
 fn report(shared: &Shared, member: &Member, offer: SnapshotOffer, began: Instant, result: &Result<(), String>) {
-    let SnapshotOffer { index, term } = offer;
+    let SnapshotOffer { index, term, .. } = offer;
     let metrics = &shared.config.metrics;
     let label = [member.label.as_str()];
 
@@ -101,7 +100,7 @@ async fn attempt(
     member: &Member,
     offer: SnapshotOffer,
     queues: &mut Queues,
-    next: &mut Option<(Index, Term)>,
+    next: &mut Option<SnapshotOffer>,
 ) -> Result<(), String> {
     let pinning = shared.clone();
     let pinned = spawn_blocking(move || pin(&pinning, offer.index, offer.term)).await;

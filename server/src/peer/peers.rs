@@ -30,7 +30,7 @@ use mechi_proto::mechipeerpb::PeerProbe;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
 use mechi_proto::mechipeerpb::peer_message::Message;
 use mechi_proto::mechipeerpb::peer_server::PeerServer;
-use mechi_proto::mechipeerpb::{BatchRefused, Digest};
+use mechi_proto::mechipeerpb::{BatchRefused, Digest, SnapshotOffer};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -170,8 +170,8 @@ impl Peers {
                 (Lane::Bulk, Message::Refused(BatchRefused { boot: *boot, number: *number, why: why.clone() }))
             }
             Outgoing::Digest { index, chain } => (Lane::Bulk, Message::Digest(Digest { index: *index, chain: *chain })),
-            Outgoing::Snapshot { index, term } => {
-                if member.offers.try_send((*index, *term)).is_err() {
+            &Outgoing::Snapshot { index, term, keeps_reserves } => {
+                if member.offers.try_send(SnapshotOffer { index, term, keeps_reserves }).is_err() {
                     self.report_undelivered(to, &outgoing);
                 }
                 return;

@@ -17,7 +17,8 @@ use super::queue::Queue;
 use crate::config::urls::Url;
 use crate::limits::{PEER_BULK_BYTES_MAX, PEER_FETCHES_MAX, PEER_OFFERS_MAX, PEER_URGENT_BYTES_MAX, PEERS_KNOWN_MAX};
 use mechi_core::input::Input;
-use mechi_core::types::{Index, MemberId, Term};
+use mechi_core::types::MemberId;
+use mechi_proto::mechipeerpb::SnapshotOffer;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,7 +89,7 @@ pub(super) struct Member {
     pub(super) bulk_breaks: watch::Sender<u64>,
 
     /// The snapshots to offer to it.
-    pub(super) offers: mpsc::Sender<(Index, Term)>,
+    pub(super) offers: mpsc::Sender<SnapshotOffer>,
     /// Its answers to offers.
     pub(super) answers: mpsc::Sender<Answer>,
     /// When it last asked for a part of a snapshot.
@@ -278,7 +279,7 @@ impl Member {
     pub(super) fn new(
         id: MemberId,
         urls: Vec<Url>,
-        offers: mpsc::Sender<(Index, Term)>,
+        offers: mpsc::Sender<SnapshotOffer>,
         answers: mpsc::Sender<Answer>,
     ) -> Self {
         Self {

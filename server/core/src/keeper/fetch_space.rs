@@ -3,11 +3,22 @@
 //! A fetch can take minutes, and another program may take any space that is free meanwhile. So the ballast is released
 //! file by file, and only while the whole rest of the snapshot still fits. A fetch that fails has then given away no
 //! more than its own files took.
+//!
+//! A member that the quorum does not need also keeps room for a later snapshot. Otherwise a growing store would fill a
+//! small disk with one snapshot after another, until not even the snapshot of an empty store fits.
 
 use crate::snapshot::chunk::Chunk;
 
 /// The database that is built from a peer's snapshot is larger than the snapshot by 1/n.
 const DATABASE_OVERHEAD_FRACTION: u64 = 8;
+
+/// A member keeps room for a snapshot of 1/n of its data.
+const RESCUE_FRACTION: u64 = 2;
+
+/// The room that a member with `data_bytes` keeps, so that it can catch up from a snapshot after a delete.
+pub(crate) fn rescue_bytes(data_bytes: u64) -> u64 {
+    data_bytes / RESCUE_FRACTION
+}
 
 /// The free space that a fetch still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,11 +42,24 @@ impl FetchSpace {
         let install_bytes = rebuilt_bytes.saturating_sub(database_bytes).saturating_add(reserve_bytes);
         let Some(next) = missing.first() else { return Self::at_once(install_bytes) };
 
-        let missing_bytes: u64 = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
         Self {
             next_bytes: u64::from(next.file_bytes).saturating_add(reserve_bytes),
-            total_bytes: missing_bytes.saturating_add(install_bytes),
+            total_bytes: file_bytes(missing).saturating_add(install_bytes),
         }
+    }
+
+    /// Like [`Self::new`], but the installed snapshot must also leave room for a later one. A fetch checks this once,
+    /// before its first chunk.
+    pub fn keeping_reserves(snapshot_bytes: u64, missing: &[Chunk], database_bytes: u64, reserve_bytes: u64) -> Self {
+        let need = Self::new(snapshot_bytes, missing, database_bytes, reserve_bytes);
+
+        // The member's own snapshot is about as large as its database. The installation frees the chunks of it that the
+        // new snapshot does not share.
+        let shared_bytes = snapshot_bytes.saturating_sub(file_bytes(missing));
+        let freed_bytes = database_bytes.saturating_sub(shared_bytes);
+
+        let kept_bytes = rescue_bytes(snapshot_bytes).saturating_sub(freed_bytes);
+        Self { total_bytes: need.total_bytes.saturating_add(kept_bytes), ..need }
     }
 
     /// The bytes that all remaining steps need.
@@ -51,18 +75,40 @@ impl FetchSpace {
     }
 }
 
+fn file_bytes(chunks: &[Chunk]) -> u64 {
+    chunks.iter().map(|chunk| u64::from(chunk.file_bytes)).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::tally::Tally;
     use crate::types::Revision;
 
-    /// The need of a snapshot of 800 bytes that replaces a database of 700, with a reserve of 10.
-    fn lacking(chunk_bytes: &[u32]) -> FetchSpace {
+    fn chunks(chunk_bytes: &[u32]) -> Vec<Chunk> {
         let first = Revision::new(1, 0);
         let chunk = |&file_bytes: &u32| Chunk { first, last: first, tally: Tally::default(), file_bytes, crc: 0 };
-        let missing: Vec<Chunk> = chunk_bytes.iter().map(chunk).collect();
-        FetchSpace::new(800, &missing, 700, 10)
+        chunk_bytes.iter().map(chunk).collect()
+    }
+
+    /// The need of a snapshot of 800 bytes that replaces a database of 700, with a reserve of 10.
+    fn lacking(chunk_bytes: &[u32]) -> FetchSpace {
+        FetchSpace::new(800, &chunks(chunk_bytes), 700, 10)
+    }
+
+    #[test]
+    fn a_snapshot_that_only_adds_data_must_leave_room_for_half_of_it() {
+        let need = FetchSpace::keeping_reserves(800, &chunks(&[100]), 700, 10);
+        assert_eq!(need.total_bytes(), lacking(&[100]).total_bytes() + 400);
+    }
+
+    #[test]
+    fn a_snapshot_that_frees_the_room_for_a_later_one_needs_no_more() {
+        let rewritten = FetchSpace::keeping_reserves(800, &chunks(&[800]), 700, 10);
+        assert_eq!(rewritten, lacking(&[800]));
+
+        let after_delete = FetchSpace::keeping_reserves(80, &chunks(&[40]), 700, 10);
+        assert_eq!(after_delete.total_bytes(), 40 + 10);
     }
 
     #[test]

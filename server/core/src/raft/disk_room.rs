@@ -9,7 +9,8 @@
 //!
 //! If the quorum does not need a short follower, the follower stops accepting growth and falls behind, which preserves
 //! its reserved disk space. It cannot catch up from the log, because the deletes that would free space come after puts
-//! that it cannot store. So the leader *rescues* it with a snapshot, once the data has shrunk enough to fit.
+//! that it cannot store. So the leader *rescues* it with a snapshot, once the data has shrunk enough to fit. Until
+//! commits stall without it, neither entries nor a snapshot may take the [room for that rescue](rescue_bytes).
 //!
 //! The reports use the fields `reject_hint` and `index`, which raft ignores in heartbeats and their responses. Older
 //! versions leave them 0, and count as having room. No report affects what is committed: a wrong or lost one only
@@ -19,6 +20,7 @@ use super::Node;
 use crate::command;
 use crate::effect::Effect;
 use crate::input::Room;
+use crate::keeper::rescue_bytes;
 use crate::limits::{DISK_COPIES, RAFT_NUMBER_MAX};
 use crate::types::{Index, MemberId, MonoMillis, Term};
 use raft::ProgressState;
@@ -71,6 +73,10 @@ struct Leading {
     /// Whether every quorum of responding members includes a short member.
     is_quorum_short: bool,
     next_hand_over: MonoMillis,
+    /// The commit index at the last tick.
+    committed: Index,
+    /// When the commit index last rose, or no entry was waiting for it.
+    committed_at: MonoMillis,
 }
 
 /// A follower's last report, and the state of its rescue.
@@ -178,7 +184,9 @@ impl Node {
         let disk_bytes = growth * copies;
 
         let rooms = &mut self.rooms;
-        let may_use_reserves = rooms.grace_bytes > 0 || is_blocking_commits;
+        let kept_bytes = rescue_bytes(rooms.own.snapshot.saturating_add(growth));
+        let is_within_grace = rooms.grace_bytes > 0 && disk_bytes + kept_bytes <= rooms.own.usable;
+        let may_use_reserves = is_within_grace || is_blocking_commits;
         if !may_use_reserves || disk_bytes > rooms.own.usable {
             return false;
         }
@@ -296,8 +304,35 @@ impl Node {
     pub(super) fn tick_room(&mut self) {
         self.reset_rooms_on_new_term();
         self.judge_quorum();
+        self.note_commits();
         self.hand_over_for_room();
         self.rescue_followers();
+    }
+
+    /// Lets the receivers of the snapshots that `effects` offer spend their reserves, if commits are stalled.
+    pub(super) fn waive_reserves_if_needed(&self, effects: &mut [Effect]) {
+        for effect in effects {
+            if let Effect::SendSnapshot { keeps_reserves, .. } = effect {
+                *keeps_reserves = !self.are_commits_stalled();
+            }
+        }
+    }
+
+    /// Whether this leader has been unable to commit its entries for an election timeout. The quorum then needs every
+    /// follower that can catch up, whatever that costs the follower's reserves.
+    fn are_commits_stalled(&self) -> bool {
+        let election_ms = self.config.election_timeout_ms();
+        self.leading().is_some_and(|leading| self.now.0 >= leading.committed_at.0 + election_ms)
+    }
+
+    fn note_commits(&mut self) {
+        let Some(leading) = &mut self.rooms.leading else { return };
+        let log = &self.raw.raft.raft_log;
+
+        if log.committed != leading.committed || log.committed == log.last_index() {
+            leading.committed = log.committed;
+            leading.committed_at = self.now;
+        }
     }
 
     /// The view of the followers, if this member still leads in the view's term.
@@ -316,6 +351,8 @@ impl Node {
                 limit: u64::MAX,
                 is_quorum_short: false,
                 next_hand_over: self.now,
+                committed: self.raw.raft.raft_log.committed,
+                committed_at: self.now,
             });
         }
     }
@@ -384,6 +421,7 @@ impl Node {
     fn rescue_followers(&mut self) {
         let now = self.now;
         let election_ms = self.config.election_timeout_ms();
+        let keeps_reserves = !self.are_commits_stalled();
         let Some(leading) = &mut self.rooms.leading else { return };
         let applied = self.raw.raft.raft_log.applied;
         let (index, term) = self.raw.store().newest_snapshot();
@@ -409,7 +447,7 @@ impl Node {
                     if is_stalled && progress.is_some_and(|progress| progress.state != ProgressState::Snapshot) {
                         follower.rescue = Rescue::Offered;
                         self.pins.pin(*member, index, now);
-                        self.queued_effects.push(Effect::SendSnapshot { to: *member, index, term });
+                        self.queued_effects.push(Effect::SendSnapshot { to: *member, index, term, keeps_reserves });
                     } else {
                         follower.rescue = Rescue::None;
                     }

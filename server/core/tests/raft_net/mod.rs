@@ -462,7 +462,10 @@ fn show(effect: &Effect) -> String {
         }
         Effect::LeaderLacks { committed } => format!("stop: the leader lacks entries up to {committed}"),
         Effect::BuildSnapshot => "build a snapshot".to_owned(),
-        Effect::SendSnapshot { to, index, term } => format!("offer {to} the snapshot {index}@{term}"),
+        Effect::SendSnapshot { to, index, term, keeps_reserves } => {
+            let waiver = if *keeps_reserves { "" } else { ", at the cost of its reserves" };
+            format!("offer {to} the snapshot {index}@{term}{waiver}")
+        }
         Effect::Answered { token, answer: Ok(Answer::ReadAt(at)) } => format!("serve read {} at {at}", token.0),
         Effect::Answered { token, answer: Err(why) } => format!("refuse read {}: {why}", token.0),
         Effect::Refuse { id, why } => format!("refuse command {id}: {why}"),

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 
 fn offer(from: &End, to: &End, manifest: &Manifest) {
-    from.peers.send(to.id, Outgoing::Snapshot { index: manifest.index(), term: manifest.term() });
+    from.peers.send(to.id, Outgoing::Snapshot { index: manifest.index(), term: manifest.term(), keeps_reserves: true });
 }
 
 fn is_whole(dir: &Path, manifest: &Manifest) -> bool {
@@ -171,7 +171,7 @@ fn a_missing_file_fails_the_offer_and_the_next_offer_works() {
     std::fs::write(&path, bytes).unwrap();
     offer(a, b, &damaged);
     assert_eq!(a.next(), Heard::Sent(b.id, false));
-    a.peers.send(b.id, Outgoing::Snapshot { index: 11, term: 2 });
+    a.peers.send(b.id, Outgoing::Snapshot { index: 11, term: 2, keeps_reserves: true });
     assert_eq!(a.next(), Heard::Sent(b.id, false), "there is no such snapshot");
     let again = snapshot(a.dir.path(), 10, 2, &[1, 2]);
     offer(a, b, &again);
@@ -343,7 +343,12 @@ fn liar_and_member(silence: Duration) -> (Liar, impl Sized, End) {
 fn a_snapshot_with_corrupt_parts_is_refused() {
     let (liar, _served, b) = liar_and_member(DEADLINE);
     let from = mechi_core::types::MemberId(10);
-    b.peers.shared.wanted.send_replace(Some(crate::peer::fetch::Offer { from, index: 10, term: 2 }));
+    b.peers.shared.wanted.send_replace(Some(crate::peer::fetch::Offer {
+        from,
+        index: 10,
+        term: 2,
+        keeps_reserves: true,
+    }));
     eventually("the offer is answered", || !liar.taken.lock().is_empty());
     assert_eq!(*liar.taken.lock(), [(10, false)]);
     assert!(*liar.fetches.lock() > 1, "the first failure is retried");
@@ -355,7 +360,7 @@ fn a_snapshot_with_corrupt_parts_is_refused() {
 fn an_offer_without_an_answer_fails() {
     let (liar, _served, b) = liar_and_member(Duration::from_millis(50));
     let manifest = snapshot(b.dir.path(), 30, 2, &[5]);
-    b.peers.send(mechi_core::types::MemberId(10), Outgoing::Snapshot { index: 30, term: 2 });
+    b.peers.send(mechi_core::types::MemberId(10), Outgoing::Snapshot { index: 30, term: 2, keeps_reserves: true });
     assert_eq!(b.next(), Heard::Sent(mechi_core::types::MemberId(10), false));
     assert!(liar.taken.lock().is_empty());
     eventually("its files may go", || !b.pins.is_pinned(&manifest.name()));
@@ -366,14 +371,14 @@ fn a_broken_connection_and_a_stop_end_an_offer() {
     let (_liar, served, b) = liar_and_member(DEADLINE);
     snapshot(b.dir.path(), 30, 2, &[5]);
     let to = mechi_core::types::MemberId(10);
-    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2 });
+    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2, keeps_reserves: true });
     eventually("the offer is on its way", || b.pins.is_pinned("000000000000001e-0000000000000002.snap"));
     drop(served);
     b.until(&Heard::Sent(to, false));
 
     let (_liar, _served, b) = liar_and_member(DEADLINE);
     snapshot(b.dir.path(), 30, 2, &[5]);
-    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2 });
+    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2, keeps_reserves: true });
     b.runtime().block_on(b.peers.stop());
     assert_eq!(b.rest(), [Heard::Sent(to, false)]);
 }

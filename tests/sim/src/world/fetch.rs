@@ -24,7 +24,9 @@ pub(super) struct Fetch {
     pub(super) index: Index,
     /// `None` before the first step.
     pub(super) manifest: Option<Manifest>,
-    fetched_chunks: usize,
+    /// Whether the receiver must keep room for a later snapshot.
+    pub(super) keeps_reserves: bool,
+    pub(super) fetched_chunks: usize,
 }
 
 /// The process that serves a snapshot.
@@ -51,7 +53,7 @@ pub(super) enum Progress {
 
 impl Fetch {
     pub(super) fn new(source: Source, index: Index) -> Self {
-        Self { source, index, manifest: None, fetched_chunks: 0 }
+        Self { source, index, manifest: None, keeps_reserves: false, fetched_chunks: 0 }
     }
 
     /// Makes room for the next step. Returns whether there is enough for the rest of the snapshot, its database, and
@@ -64,7 +66,9 @@ impl Fetch {
         let is_missing = |chunk: &&Chunk| disk.open(&disk::join(SNAP_DIR, &chunk.name())).is_err();
         let missing: Vec<Chunk> = manifest.chunks[self.fetched_chunks..].iter().filter(is_missing).copied().collect();
         let reserve_bytes = STORE_SPARE_BYTES + source.options.first_segment_reserve();
-        let need = FetchSpace::new(manifest.bytes(), &missing, space.database_bytes(), reserve_bytes);
+        let is_first_step = self.manifest.is_none();
+        let measure = if self.keeps_reserves && is_first_step { FetchSpace::keeping_reserves } else { FetchSpace::new };
+        let need = measure(manifest.bytes(), &missing, space.database_bytes(), reserve_bytes);
 
         let Some(release_bytes) = need.ballast_to_release(free_bytes, space.ballast_bytes()) else { return false };
         space.resize_ballast(disk, space.ballast_bytes() - release_bytes)

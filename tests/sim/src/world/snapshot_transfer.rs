@@ -12,7 +12,7 @@ use crate::tested_core::types::{Index, Term};
 use crate::violation::{Checked, io_context};
 
 impl World {
-    pub(super) fn offer_snapshot(&mut self, from: u64, to: u64, index: Index, term: Term) {
+    pub(super) fn offer_snapshot(&mut self, from: u64, to: u64, index: Index, term: Term, keeps_reserves: bool) {
         self.log.note(self.now, Note::SnapshotOffered, &[from, to, index], || {
             format!("{from} offers snapshot {index} of term {term} to {to}")
         });
@@ -27,7 +27,7 @@ impl World {
         }
 
         receiver.expect_process_mut().is_fetching = true;
-        receiver.fetch = Some(Fetch::new(source, index));
+        receiver.fetch = Some(Fetch { keeps_reserves, ..Fetch::new(source, index) });
         let life = receiver.life;
         self.schedule_after_latency(Event::Fetch { member: to, life });
     }
