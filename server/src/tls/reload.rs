@@ -244,6 +244,33 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_former_ca_is_refused_after_its_time_even_if_the_files_cannot_be_used() {
+        let old = Authority::new("old");
+        let new = Authority::new("new");
+        let ours = Ends::peer(&new);
+        let theirs = Ends::peer(&old);
+        for ends in [&ours, &theirs] {
+            ends.write("ca.pem", &(old.pem() + &new.pem()));
+        }
+        let mine = ours.load();
+        let other = theirs.load();
+        let mut side = Watched::new(mine.clone());
+
+        ours.write("ca.pem", &new.pem());
+        look(&mut side);
+        ours.write("key.pem", "no key");
+        look(&mut side);
+        shake(&mine, &other).await.unwrap();
+
+        side.former[0].accepted_until = Instant::now();
+        look(&mut side);
+        for refused in [shake(&mine, &other).await.unwrap_err(), shake(&other, &mine).await.unwrap_err()] {
+            assert!(refused.contains("UnknownIssuer"), "{refused}");
+        }
+        shake(&mine, &Ends::peer(&new).load()).await.unwrap();
+    }
+
+    #[tokio::test]
     async fn a_certificate_is_refused_once_a_new_list_revokes_it() {
         let authority = Authority::new("ca");
         let (ours, theirs) = (Ends::peer(&authority), Ends::peer(&authority));
