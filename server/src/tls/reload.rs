@@ -69,8 +69,7 @@ impl Watched {
 
         let sum = self.tls.files_sum();
         let now = Instant::now();
-        let has_former_expired = self.former.iter().any(|ca| ca.accepted_until <= now);
-        self.former.retain(|ca| ca.accepted_until > now);
+        let has_former_expired = self.drop_expired_cas(now);
 
         // Load new files only once they have stayed the same for two polls.
         let has_new_files = sum == self.polled_sum && sum != self.loaded_sum;
@@ -82,6 +81,17 @@ impl Watched {
 
         self.report_files(expiry);
         self.report_clients(expiry);
+    }
+
+    /// Stops trusting the former CAs whose time is over, and returns whether there were any.
+    ///
+    /// This changes the setup in use, because a reload fails as long as any file is unusable.
+    fn drop_expired_cas(&mut self, now: Instant) -> bool {
+        let expired: Vec<_> = self.former.extract_if(.., |ca| ca.accepted_until <= now).collect();
+        for ca in &expired {
+            self.tls.current.borrow().rules.distrust(&ca.certificate);
+        }
+        !expired.is_empty()
     }
 
     /// Reads the files, and switches to them if they are valid.

@@ -4,6 +4,7 @@
 
 use super::files::{CertificateId, Revoked};
 use mechi_pki::{Certificate, Check, Refusal, Roots};
+use parking_lot::RwLock;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{CertificateError, Error};
 
@@ -12,7 +13,7 @@ use tokio_rustls::rustls::{CertificateError, Error};
 pub(super) struct Rules {
     /// The trusted CAs. Without them no client is asked for a certificate, and any certificate is accepted from a
     /// member that we dial. Connections are then encrypted, but not authenticated.
-    pub(super) roots: Option<Roots>,
+    pub(super) roots: Option<RwLock<Roots>>,
     pub(super) revoked: Revoked,
     /// The allowed common names; all are allowed if it is empty.
     pub(super) common_names: Vec<String>,
@@ -29,7 +30,7 @@ impl Check for Rules {
         now: i64,
     ) -> Result<(), Error> {
         if let Some(roots) = &self.roots {
-            roots.check(leaf, others, host, now)?;
+            roots.read().check(leaf, others, host, now)?;
         }
         if std::iter::once(leaf).chain(others).any(|certificate| self.is_revoked(certificate)) {
             return Err(CertificateError::Revoked.into());
@@ -49,6 +50,13 @@ impl Rules {
             return Err(Refusal::Invalid("the certificate has none of the allowed host names".into()));
         }
         Ok(())
+    }
+
+    /// Stops trusting a CA.
+    pub(super) fn distrust(&self, authority: &Certificate) {
+        if let Some(roots) = &self.roots {
+            roots.write().0.retain(|root| root.der != authority.der);
+        }
     }
 
     pub(super) fn is_revoked(&self, certificate: &Certificate) -> bool {

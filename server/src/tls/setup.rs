@@ -6,6 +6,7 @@ use super::rules::Rules;
 use super::{format_time, now};
 use crate::config::tls::{Fault, File, Pair, Protocol, Tls as Settings};
 use mechi_pki::{Certificate, Roots, Verifier};
+use parking_lot::RwLock;
 use rcgen::{Issuer, KeyPair};
 use std::fmt;
 use std::sync::Arc;
@@ -182,7 +183,9 @@ impl Builder {
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
         let config = match &self.rules.roots {
             None => config.with_no_client_auth(),
-            Some(roots) => config.with_client_cert_verifier(Arc::new(Verifier::new(self.rules.clone()).naming(roots))),
+            Some(roots) => {
+                config.with_client_cert_verifier(Arc::new(Verifier::new(self.rules.clone()).naming(&roots.read())))
+            }
         };
         let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
 
@@ -248,5 +251,6 @@ fn rules(settings: &Settings, roots: Option<Roots>) -> Result<Rules, Fault> {
         Some(file) => files::load(file, files::revoked)?,
         None => files::Revoked::new(),
     };
+    let roots = roots.map(RwLock::new);
     Ok(Rules { roots, revoked, common_names: settings.common_names.clone(), host_names: settings.host_names.clone() })
 }
