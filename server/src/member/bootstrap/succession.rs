@@ -11,6 +11,7 @@
 //! - a *sibling*: another successor of the same predecessor;
 //! - before its cluster's first quorum, a predecessor that serves or may serve.
 
+use super::moved::Addresses;
 use super::{Bootstrap, advice};
 use crate::config::Config;
 use crate::config::urls::Url;
@@ -69,6 +70,24 @@ fn members_with_free_urls<'a>(predecessor: &'a Predecessor, taken: &[Url]) -> Ve
     predecessor.members.iter().map(|member| (member, free(member))).collect()
 }
 
+/// Whether this is the only member of a successor that has not served yet.
+fn is_lone_successor(state: &State) -> bool {
+    !state.predecessors.is_empty() && state.is_unproven() && state.members.len() == 1
+}
+
+/// If this is the only member of an unproven successor, probes the other members that `--initial-cluster` lists.
+///
+/// They may be about to join, so the list alone is no mistake. But if each was restored alone, too, they are siblings.
+pub(super) async fn survey_initial_cluster(config: &Config, tls: Option<&Tls>, state: &State) -> Vec<Reply> {
+    if !is_lone_successor(state) {
+        return Vec::new();
+    }
+
+    let unknown_member = pb::Member::default();
+    let urls = Addresses::new(config).all();
+    peer_probe::survey([(&unknown_member, urls)], config, tls).await
+}
+
 impl Bootstrap {
     /// Probes the addresses of the predecessors' members, except the addresses that this cluster now uses itself.
     pub(super) async fn survey_predecessors(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Vec<Reply> {
@@ -103,8 +122,7 @@ impl Bootstrap {
         incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Vec<Reply> {
         let Some(old) = state.predecessors.last() else { return Vec::new() };
-        let is_lone_and_unproven = state.is_unproven() && state.members.len() == 1;
-        if !is_lone_and_unproven {
+        if !is_lone_successor(state) {
             return Vec::new();
         }
 
@@ -163,7 +181,7 @@ impl Bootstrap {
     }
 
     /// Refuses to run alongside a sibling, which is another successor of one of this cluster's predecessors.
-    fn refuse_sibling(&self, config: &Config, state: &State, reply: &Reply) -> Result<()> {
+    pub(super) fn refuse_sibling(&self, config: &Config, state: &State, reply: &Reply) -> Result<()> {
         let Some(info) = reply.info() else { return Ok(()) };
         let own = self.identity.cluster_id;
         let other = info.cluster_id;
