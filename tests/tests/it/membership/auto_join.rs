@@ -105,3 +105,25 @@ fn shrink_refuses_a_malformed_list_and_needs_no_server_if_no_member_leaves() {
             .fails_with("--to must name members as NAME=URL");
     }
 }
+
+#[test]
+fn shrink_removes_no_member_if_no_voter_would_stay() {
+    let members = described(2);
+    start_all(&members).expect("they serve");
+    let before = ids(&members[0]);
+
+    let stranger = Server::mechi(&[]);
+    let shrink = format!("member shrink --from={} --to=other={}", initial_cluster(&members), stranger.peer_url());
+    members[0].mechictl(&shrink).fails_with("no voting member would stay");
+    assert_eq!(ids(&members[0]), before);
+}
+
+#[test]
+fn a_refused_shrink_names_the_members_that_are_still_to_be_removed() {
+    let members = described(3);
+    start_all(&members).expect("they serve");
+    members[1].must_stop();
+
+    let shrink = format!("member shrink --from={} --to={}", initial_cluster(&members), initial_cluster(&members[..2]));
+    members[0].mechictl(&shrink).fails_with(&format!("Still to be removed: {} (", members[2].name));
+}
