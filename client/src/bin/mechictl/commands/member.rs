@@ -131,7 +131,14 @@ pub(super) async fn shrink(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let mut members = session.ask_or_exit(session.client.member_list(true)).await?.members;
-    members.retain(|member| leaving.iter().any(|peer| member.peer_ur_ls.contains(&peer.url)));
+    let is_leaving = |member: &Member| leaving.iter().any(|peer| member.peer_ur_ls.contains(&peer.url));
+
+    // The cluster would refuse only the last removal, when all other members are gone.
+    if members.iter().all(|member| member.is_learner || is_leaving(member)) {
+        return Err(Exit::new(ERROR, "no voting member would stay, so none was removed: check --to"));
+    }
+
+    members.retain(is_leaving);
     remove_all(&session, members).await
 }
 
@@ -154,6 +161,8 @@ async fn remove_all(session: &Session, mut members: Vec<Member>) -> Result<(), E
 
         let Some(refusal) = last_refusal else { return Ok(()) };
         if members.len() == count_before {
+            let remaining: Vec<String> = members.iter().map(describe).collect();
+            complain(&format!("Still to be removed: {}. The command can be repeated.", remaining.join(", ")));
             return Err(refusal);
         }
     }
