@@ -96,6 +96,19 @@ async fn kubelets_that_register_at_once_get_different_networks() {
     assert_eq!(taken_over["spec"]["podCIDR"], "10.244.6.0/24");
 }
 
+#[tokio::test]
+async fn only_a_simulated_node_can_be_killed() {
+    let admin = Client::with_controllers().await;
+    admin.create(NODES, simulated_node("simulated", 0)).await;
+    admin.create(NODES, real_node("real", 1)).await;
+    admin.create(NODES, named("by-hand")).await;
+
+    assert_eq!(admin.post("/mechi/dead-nodes/simulated", json!({})).await.0, 200);
+    for path in ["/mechi/dead-nodes/real", "/mechi/dead-nodes/by-hand"] {
+        assert_refused(admin.post(path, json!({})).await, 400, "kill-node needs a simulated node");
+    }
+}
+
 fn has_heartbeat(admin: &Client, node: &str) -> bool {
     admin.kv.with(|store| store.get(keys::heartbeat(node).as_bytes()).is_some())
 }
