@@ -8,6 +8,7 @@ use super::auth::User;
 use super::auth::rules::Access;
 use super::call::{Call, Query};
 use super::faults::Peer;
+use super::kinds::nodes::is_simulated;
 use super::{ApiServer, clock, discovery, kubelet, openapi, verbs};
 use crate::limits::{BODY_BYTES_MAX, BODY_WAIT_MAX, CLOCK_STEP_SECONDS_MAX, READY_WAIT_MAX, REQUEST_MAX, REQUESTS_MAX};
 use axum::body::{Body, to_bytes};
@@ -225,6 +226,10 @@ async fn without_resource(
         ("post", ["mechi", "clock"]) => Some(advance_clock(api, query).await?),
         ("post", ["mechi", "dead-nodes", name]) if api.has_controllers => {
             let node = api.get(&Call::own(resources::named("nodes"), "", name)).await?;
+            if !is_simulated(&node.object) {
+                return Err(Status::bad_request(format!("kill-node needs a simulated node, and {name} is not one")));
+            }
+
             api.kill_node(node.object.name(), None);
             Some(status::success())
         }
