@@ -458,7 +458,7 @@ impl MemberHandle {
     }
 
     /// Makes a snapshot in etcd's format. It contains all writes that were acknowledged before the call. Without a
-    /// quorum, it contains only the writes that this member has applied.
+    /// quorum, or if this member cannot catch up in time, it contains only the writes that this member has applied.
     ///
     /// # Errors
     ///
