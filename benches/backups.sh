@@ -4,7 +4,7 @@
 #
 #   benches/backups.sh target/dist/mechi target/dist/load [RATE [ROUNDS [SECONDS]]]
 #
-# RATE is half of etcd's `put_3` in RESULTS.md. A run of 70 s has 14 writes of changes and one proof of a minute.
+# RATE is in puts a second. A run of 70 s has 14 writes of changes and one proof of a minute.
 set -euo pipefail
 mechi=$1 load=$2 rate=${3:-4500} rounds=${4:-3} seconds=${5:-70}
 home=$(mktemp -d)

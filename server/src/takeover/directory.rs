@@ -159,7 +159,7 @@ impl Directory {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 bail!(
                     "data directory {shown} is in use by another process. If that is `mechi prepare`, let it end. If \
-                     it is a member that waits for the others, it has prepared itself: leave it running"
+                     it is a member that waits for the others, it prepares itself: leave it running"
                 )
             }
             locked => locked.map(|()| folder).with_context(|| format!("lock data directory {shown}")),
