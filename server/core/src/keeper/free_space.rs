@@ -24,6 +24,9 @@ use std::time::Duration;
 /// On a tight disk, a snapshot is due once the WAL reaches 1/n of the size of the live data.
 const TIGHT_LOG_FRACTION: u64 = 8;
 
+/// The WAL takes space in whole segments, so deletes wait this many segments before they would take a snapshot's room.
+const SNAPSHOT_MARGIN_SEGMENTS: u64 = 2;
+
 /// The free space of a member's disks, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreeSpace {
@@ -134,9 +137,25 @@ impl<D: Disk> Keeper<D> {
 
         let usable = headroom.usable_bytes;
         let growth = if is_short { 0 } else { headroom.growth_bytes / DISK_COPIES };
-        // Deletes must pass however full the disk is: the WAL has allocated segments for them.
-        let writable = if is_short { (usable / DISK_COPIES).max(self.policy.segment_bytes) } else { growth };
+        let writable = if is_short { self.writable_while_short(headroom, is_reclaiming) } else { growth };
         Room { writable, growth, is_short, usable, snapshot }
+    }
+
+    /// The bytes of deletes and other entries without growth that a short member may append.
+    fn writable_while_short(&self, headroom: Headroom, is_reclaiming: bool) -> u64 {
+        let usable_bytes = headroom.usable_bytes;
+        let snapshot_bytes = headroom.snapshot_bytes.saturating_sub(self.snapshotting.written_bytes());
+
+        // Only a snapshot frees the WAL. If the keeper is on its way to one, a stream of deletes must not take its room.
+        let is_keeper_working = is_reclaiming && !self.sweeping.is_held_back;
+        if is_keeper_working && snapshot_bytes <= usable_bytes {
+            let kept_bytes = snapshot_bytes + SNAPSHOT_MARGIN_SEGMENTS * self.policy.segment_bytes;
+            return usable_bytes.saturating_sub(kept_bytes) / DISK_COPIES;
+        }
+
+        // Otherwise nothing but a delete can help. It must pass however full the disk is: the WAL has allocated
+        // segments for it.
+        (usable_bytes / DISK_COPIES).max(self.policy.segment_bytes)
     }
 
     /// Subtracts the reserves from the free `space`.

@@ -41,9 +41,10 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Whether a merge should stop waiting for the sweep: a snapshot is overdue, or another compaction has extended the
-    /// sweep.
+    /// sweep. That is useless while no checkpoint can follow, since only a checkpoint frees the merged generations.
     fn may_merge_before_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
-        !self.is_flushing() && (usage.is_overdue || self.is_sweep_overtaken(host))
+        let can_checkpoint = !self.is_flushing() && !usage.flush_awaits_sweep;
+        can_checkpoint && (usage.is_overdue || self.is_sweep_overtaken(host))
     }
 
     /// Copies one slice. Returns false, and gives the merge up, if the rest of it does not fit on the disk.

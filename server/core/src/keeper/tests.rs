@@ -3,6 +3,7 @@
 use super::*;
 use crate::apply::state::State;
 use crate::disk::sim::SimDisk;
+use crate::input::Room;
 use crate::mvcc::Mvcc;
 use crate::store::Store;
 use crate::store::catalog::{Catalog, Sizes};
@@ -30,6 +31,8 @@ struct Member {
     evidence_bytes: Cell<u64>,
     /// Another program takes all free space right after the next write to the database.
     fills_after_write: Cell<bool>,
+    /// The keeper's last report.
+    room: Cell<Room>,
 }
 
 fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
@@ -45,6 +48,7 @@ fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
         ballast_bytes: Cell::new(0),
         evidence_bytes: Cell::new(0),
         fills_after_write: Cell::new(false),
+        room: Cell::default(),
     };
 
     let files = Files { disk: SimDisk::new(), snapshots: "snap".into(), store: "store".into(), member: 1 };
@@ -149,6 +153,9 @@ impl Host for Member {
         if matches!(event, Event::Written(_)) && self.fills_after_write.take() {
             self.free_bytes.set(0);
         }
+        if let Event::Room(room) = event {
+            self.room.set(room);
+        }
     }
 }
 
@@ -215,6 +222,22 @@ fn a_long_wal_on_a_tight_disk_is_freed_although_each_sweep_is_followed_by_anothe
         member.step(&mut keeper);
     }
     assert_ne!(keeper.snapshot_index(), 0);
+}
+
+#[test]
+fn deletes_wait_only_while_they_would_take_the_room_of_the_snapshot_that_the_keeper_works_on() {
+    let (member, mut keeper) = start(20 * MIB);
+    member.log_bytes.set(40 * MIB);
+    member.put();
+
+    assert!(member.step(&mut keeper).has_more);
+    assert!(member.room.get().is_short);
+    assert_eq!(member.room.get().writable, 0);
+
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 1);
+    assert!(member.room.get().is_short);
+    assert_ne!(member.room.get().writable, 0);
 }
 
 #[test]
