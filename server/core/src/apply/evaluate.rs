@@ -68,7 +68,11 @@ impl PriorState<'_> {
                     if needs_existing_key(put) && is_deleted(&put.key, earlier) {
                         return Err(Error::KeyNotFound);
                     }
-                    earlier.push(EarlierWrite::Put(&put.key));
+
+                    // A put matters only if it follows a delete, so most txns need no list.
+                    if !earlier.is_empty() {
+                        earlier.push(EarlierWrite::Put(&put.key));
+                    }
                 }
                 Step::Delete(delete) => {
                     earlier.push(EarlierWrite::Delete(KeyRange::new(&delete.key, &delete.range_end)));

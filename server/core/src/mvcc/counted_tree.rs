@@ -16,6 +16,7 @@
 //! - Separators and weights are as [`Inner`] describes them.
 
 use super::Totals;
+use super::tree_leaf::{Entry, Leaf};
 
 /// The most entries of a leaf, and the most children of an inner node.
 const FANOUT: usize = 64;
@@ -26,19 +27,6 @@ const MERGE_BELOW: usize = FANOUT / 3;
 /// The length of the nodes that [`Tree::from_sorted`] makes: nearly full, with room for the next inserts.
 const BULK_FILL: usize = FANOUT - FANOUT / 8;
 
-/// A leaf's allocation grows in steps of this size, which match the size classes of allocators. Doubling would waste
-/// much: leaves take most of the tree's memory, and are often half empty.
-const LEAF_STEP_BYTES: usize = 512;
-
-/// An entry of a tree.
-pub(super) trait Entry {
-    /// The key. It must not change while the entry is in a tree.
-    fn key(&self) -> &[u8];
-
-    /// The entry's share of the totals of a range.
-    fn weight(&self) -> Totals;
-}
-
 /// An ordered set of entries, with the sums of their weights.
 pub(super) struct Tree<E> {
     root: Node<E>,
@@ -46,7 +34,7 @@ pub(super) struct Tree<E> {
 }
 
 enum Node<E> {
-    Leaf(Vec<E>),
+    Leaf(Leaf<E>),
     Inner(Box<Inner<E>>),
 }
 
@@ -93,7 +81,7 @@ enum Inserted<E> {
 impl<E: Entry> Tree<E> {
     /// Makes the empty tree.
     pub(super) fn new() -> Self {
-        Self { root: Node::Leaf(Vec::new()), len: 0 }
+        Self { root: Node::Leaf(Leaf::with_room_for(0)), len: 0 }
     }
 
     /// Builds a tree bottom-up, in O(n).
@@ -120,17 +108,19 @@ impl<E: Entry> Tree<E> {
         let mut previous_key: Option<Box<[u8]>> = None;
         let mut entries = entries.into_iter().peekable();
         while entries.peek().is_some() {
-            let mut leaf = Vec::with_capacity(leaf_capacity::<E>(BULK_FILL));
-            leaf.extend(entries.by_ref().take(BULK_FILL));
+            let mut leaf = Leaf::with_room_for(BULK_FILL);
+            for (position, entry) in entries.by_ref().take(BULK_FILL).enumerate() {
+                leaf.insert(position, entry);
+            }
 
-            let keys = previous_key.as_deref().into_iter().chain(leaf.iter().map(E::key));
+            let keys = previous_key.as_deref().into_iter().chain(leaf.entries().iter().map(E::key));
             assert!(keys.is_sorted_by(|a, b| a < b), "keys must ascend");
 
             let separator = match &previous_key {
-                Some(previous_key) => shortest_separator(previous_key, leaf[0].key()),
+                Some(previous_key) => shortest_separator(previous_key, leaf.entries()[0].key()),
                 None => Box::default(),
             };
-            previous_key = leaf.last().map(|entry| entry.key().into());
+            previous_key = leaf.entries().last().map(|entry| entry.key().into());
             leaves.push(Child::new(separator, Node::Leaf(leaf)));
         }
         leaves
@@ -163,7 +153,7 @@ impl<E: Entry> Tree<E> {
         loop {
             match node {
                 Node::Inner(inner) => node = &inner.children[inner.route(key)],
-                Node::Leaf(entries) => return search(entries, key).ok().map(|position| &entries[position]),
+                Node::Leaf(leaf) => return leaf.find(key).map(|position| &leaf.entries()[position]),
             }
         }
     }
@@ -187,7 +177,7 @@ impl<E: Entry> Tree<E> {
 
     /// Adds a level after the root has split. `right` is the part that was split off.
     fn grow(&mut self, right: Child<E>) {
-        let left = std::mem::replace(&mut self.root, Node::Leaf(Vec::new()));
+        let left = std::mem::replace(&mut self.root, Node::Leaf(Leaf::with_room_for(0)));
 
         let mut root = Inner::empty();
         root.insert_child(0, Child::new(Box::default(), left));
@@ -225,9 +215,9 @@ impl<E: Entry> Tree<E> {
                     weight = weight + sum(inner.weights[..position].iter().copied());
                     node = &inner.children[position];
                 }
-                Node::Leaf(entries) => {
-                    let position = entries.partition_point(|entry| entry.key() < key);
-                    return weight + sum(entries[..position].iter().map(E::weight));
+                Node::Leaf(leaf) => {
+                    let position = leaf.count_below(key);
+                    return weight + sum(leaf.entries()[..position].iter().map(E::weight));
                 }
             }
         }
@@ -244,9 +234,9 @@ impl<E: Entry> Tree<E> {
                     stack.push(inner.children[position + 1..].iter());
                     node = &inner.children[position];
                 }
-                Node::Leaf(entries) => {
-                    let position = entries.partition_point(|entry| entry.key() < from);
-                    return Iter { stack, leaf: entries[position..].iter() };
+                Node::Leaf(leaf) => {
+                    let position = leaf.count_below(from);
+                    return Iter { stack, leaf: leaf.entries()[position..].iter() };
                 }
             }
         }
@@ -257,23 +247,23 @@ impl<E: Entry> Node<E> {
     /// The number of its own entries or children.
     fn len(&self) -> usize {
         match self {
-            Self::Leaf(entries) => entries.len(),
+            Self::Leaf(leaf) => leaf.entries().len(),
             Self::Inner(inner) => inner.children.len(),
         }
     }
 
     fn weight(&self) -> Totals {
         match self {
-            Self::Leaf(entries) => sum(entries.iter().map(E::weight)),
+            Self::Leaf(leaf) => sum(leaf.entries().iter().map(E::weight)),
             Self::Inner(inner) => sum(inner.weights.iter().copied()),
         }
     }
 
     fn update<R>(&mut self, key: &[u8], change: impl FnOnce(&mut E) -> R) -> Option<Updated<R>> {
         match self {
-            Self::Leaf(entries) => {
-                let position = search(entries, key).ok()?;
-                let entry = &mut entries[position];
+            Self::Leaf(leaf) => {
+                let position = leaf.find(key)?;
+                let entry = leaf.entry_mut(position);
 
                 let old_weight = entry.weight();
                 let result = change(entry);
@@ -291,16 +281,13 @@ impl<E: Entry> Node<E> {
 
     fn insert(&mut self, entry: E) -> Inserted<E> {
         match self {
-            Self::Leaf(entries) => {
-                let position = match search(entries, entry.key()) {
-                    Ok(position) => return Inserted::Replaced(std::mem::replace(&mut entries[position], entry)),
-                    Err(position) => position,
-                };
-
-                if entries.len() == entries.capacity() {
-                    entries.reserve_exact(leaf_capacity::<E>(entries.len() + 1) - entries.len());
+            Self::Leaf(leaf) => {
+                let position = leaf.count_below(entry.key());
+                if leaf.entries().get(position).is_some_and(|next| next.key() == entry.key()) {
+                    return Inserted::Replaced(std::mem::replace(leaf.entry_mut(position), entry));
                 }
-                entries.insert(position, entry);
+
+                leaf.insert(position, entry);
                 self.split_if_overfull(position)
             }
             Self::Inner(inner) => {
@@ -336,15 +323,9 @@ impl<E: Entry> Node<E> {
 
     fn remove(&mut self, key: &[u8]) -> Option<E> {
         match self {
-            Self::Leaf(entries) => {
-                let position = search(entries, key).ok()?;
-                let removed = entries.remove(position);
-
-                let needed_capacity = leaf_capacity::<E>(entries.len());
-                if entries.capacity() >= 2 * needed_capacity {
-                    entries.shrink_to(needed_capacity);
-                }
-                Some(removed)
+            Self::Leaf(leaf) => {
+                let position = leaf.find(key)?;
+                Some(leaf.remove(position))
             }
             Self::Inner(inner) => {
                 let position = inner.route(key);
@@ -363,17 +344,10 @@ impl<E: Entry> Node<E> {
     fn split(&mut self, left_len: usize) -> Child<E> {
         debug_assert!(0 < left_len && left_len < self.len(), "a split leaves no node empty");
         match self {
-            Self::Leaf(entries) => {
+            Self::Leaf(leaf) => {
+                let entries = leaf.entries();
                 let separator = shortest_separator(entries[left_len - 1].key(), entries[left_len].key());
-                let mut right = Vec::with_capacity(leaf_capacity::<E>(entries.len() - left_len));
-                right.extend(entries.drain(left_len..));
-
-                // Copy the left part into a new allocation too, because allocators do not shrink a half-full one.
-                let mut left = Vec::with_capacity(leaf_capacity::<E>(left_len));
-                left.append(entries);
-                *entries = left;
-
-                Child::new(separator, Self::Leaf(right))
+                Child::new(separator, Self::Leaf(leaf.split_off(left_len)))
             }
             Self::Inner(inner) => {
                 let mut right = Inner::empty();
@@ -390,10 +364,7 @@ impl<E: Entry> Node<E> {
     /// Takes over all entries or children of its right neighbour.
     fn append(&mut self, neighbour: Child<E>) {
         match (self, neighbour.node) {
-            (Self::Leaf(left), Self::Leaf(mut right)) => {
-                left.reserve_exact(leaf_capacity::<E>(left.len() + right.len()) - left.len());
-                left.append(&mut right);
-            }
+            (Self::Leaf(left), Self::Leaf(right)) => left.append(right),
             (Self::Inner(left), Self::Inner(mut right)) => {
                 right.separators[0] = neighbour.separator;
                 left.separators.append(&mut right.separators);
@@ -478,7 +449,7 @@ impl<'a, E> Iterator for Iter<'a, E> {
             }
 
             match self.stack.last_mut()?.next() {
-                Some(Node::Leaf(entries)) => self.leaf = entries.iter(),
+                Some(Node::Leaf(leaf)) => self.leaf = leaf.entries().iter(),
                 Some(Node::Inner(inner)) => self.stack.push(inner.children.iter()),
                 None => {
                     self.stack.pop();
@@ -488,18 +459,8 @@ impl<'a, E> Iterator for Iter<'a, E> {
     }
 }
 
-/// Returns `Ok` with the position of `key` in a leaf, or `Err` with the position at which to insert it.
-fn search<E: Entry>(entries: &[E], key: &[u8]) -> Result<usize, usize> {
-    entries.binary_search_by(|entry| entry.key().cmp(key))
-}
-
 fn sum(weights: impl Iterator<Item = Totals>) -> Totals {
     weights.fold(Totals::default(), |sum, weight| sum + weight)
-}
-
-/// The capacity of a leaf with `len` entries.
-fn leaf_capacity<E>(len: usize) -> usize {
-    (len * size_of::<E>()).next_multiple_of(LEAF_STEP_BYTES) / size_of::<E>()
 }
 
 /// The shortest prefix of `right` that is above `left`.
@@ -530,7 +491,11 @@ mod tests {
     fn check(node: &Node<Pair>, least: &[u8], end: Option<&[u8]>) -> usize {
         assert!(node.len() <= FANOUT);
         match node {
-            Node::Leaf(entries) => {
+            Node::Leaf(leaf) => {
+                let entries = leaf.entries();
+                for (position, pair) in entries.iter().enumerate() {
+                    assert_eq!(leaf.find(&pair.0), Some(position));
+                }
                 assert!(entries.is_sorted_by(|a, b| a.0 < b.0));
                 assert!(entries.iter().all(|pair| *pair.0 >= *least && end.is_none_or(|end| *pair.0 < *end)));
                 0
@@ -629,8 +594,8 @@ mod tests {
         let Node::Inner(root) = &tree.root else { panic!("more than a leaf") };
         assert_eq!(root.children.len(), 64);
         for leaf in &root.children {
-            let Node::Leaf(entries) = leaf else { panic!("one level of leaves") };
-            assert_eq!(entries.capacity(), FANOUT);
+            let Node::Leaf(leaf) = leaf else { panic!("one level of leaves") };
+            assert_eq!(leaf.capacity(), FANOUT);
         }
     }
 }

@@ -14,8 +14,8 @@
 //! `key_index.go`.
 
 use super::Mvcc;
-use super::counted_tree::Entry;
 use super::key_index::{KeyEntry, Version};
+use super::tree_leaf::Entry;
 use crate::limits::{COMPACTION_HASH_BYTES_MAX, COMPACTION_HASHES_MAX, SLICE_KEYS_MAX};
 use crate::outcome::{Error, Fatal};
 use crate::store::entry::Summary;

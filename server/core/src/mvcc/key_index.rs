@@ -4,7 +4,7 @@
 //! with a tombstone. Most keys have a single version, and most reads want the newest. So a [`KeyEntry`] holds the
 //! newest version inline, and allocates a list only for older versions.
 
-use super::counted_tree::Entry;
+use super::tree_leaf::Entry;
 use super::{Change, Item, Totals};
 use crate::checksum::digest;
 use crate::store::entry::Summary;

@@ -28,6 +28,7 @@ mod read;
 mod restore;
 mod retained;
 mod counted_tree;
+mod tree_leaf;
 mod unflushed;
 mod write;
 

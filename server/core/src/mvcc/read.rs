@@ -3,8 +3,8 @@
 //! A parameter `at` is the revision to read at. The caller has checked it with [`Mvcc::readable`], or holds a view that
 //! keeps the versions at that revision from being swept.
 
-use super::counted_tree::Entry;
 use super::key_index::{KeyEntry, Version};
+use super::tree_leaf::Entry;
 use super::{Change, Item, Mvcc, Totals};
 use crate::limits::{COUNT_CORRECTION_MAX, SLICE_KEYS_MAX};
 use crate::outcome::Error;

@@ -5,8 +5,8 @@
 //! revision. Nor do later compactions, as long as the caller keeps the sweep from removing the listed versions.
 
 use super::Mvcc;
-use super::counted_tree::Entry as _;
 use super::key_index::KeyEntry;
+use super::tree_leaf::Entry as _;
 use crate::limits::SLICE_KEYS_MAX;
 use crate::outcome::Error;
 use crate::store::entry::Summary;

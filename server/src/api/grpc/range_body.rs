@@ -134,8 +134,10 @@ pub fn chunks(reader: Reader) -> Chunks {
 
 /// Frames key-values. Small ones are joined into one piece, and a large one is a piece of its own, without a copy.
 pub fn pieces(kvs: Vec<Bytes>) -> Vec<Bytes> {
+    let shared_bytes: usize = kvs.iter().map(Bytes::len).filter(|&bytes| bytes > COPY_BYTES_MAX).sum();
+    let mut buffer = BytesMut::with_capacity(framed_bytes(&kvs) as usize - shared_bytes);
+
     let mut pieces = Vec::new();
-    let mut buffer = BytesMut::new();
     for kv in kvs {
         put_kv_prefix(&mut buffer, kv.len());
         if kv.len() <= COPY_BYTES_MAX {
