@@ -457,7 +457,7 @@ pub const SWEEP_SLICES_MAX: usize = 500;
 /// The value of a record of at least this size is evicted if no client reads it. A smaller value stays while the budget
 /// allows. Evicting it would save little, since its index entry remains, and reloading it costs as much as reloading a
 /// large value.
-pub const AGING_RECORD_BYTES_MIN: u32 = 1 << 10;
+pub const AGING_RECORD_BYTES_MIN: u32 = 512;
 
 /// The least time for which a value stays in memory after a read has loaded it. Without a further read, it is evicted
 /// within twice that time.

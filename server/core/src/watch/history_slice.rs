@@ -252,8 +252,6 @@ impl EvictedValues {
 
         let mut previous = None;
         if with_previous {
-            // This record will be the previous version of the key's next event, so it should stay in the cache.
-            change.head.touch();
             previous = match encode::previous(change, mvcc) {
                 Some(item) if item.resident => Some(item.head),
                 Some(item) => self.find(change, item.mod_revision, item.wire_len, loaded)?,

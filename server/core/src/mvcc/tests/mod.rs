@@ -243,7 +243,7 @@ fn the_log_keeps_changes_that_are_not_flushed_or_not_swept() {
 fn overwritten(rounds: usize) -> (Model, Mvcc) {
     let (mut model, mut mvcc) = (Model::default(), Mvcc::new());
     for n in 0..100 * rounds {
-        model.txn(&mut mvcc, &[(format!("key-{:03}", n % 100).into_bytes(), Some(vec![b'x'; 500]))]);
+        model.txn(&mut mvcc, &[(format!("key-{:03}", n % 100).into_bytes(), Some(vec![b'x'; 450]))]);
     }
     (model, mvcc)
 }
@@ -283,7 +283,7 @@ fn newest_values_leave_oldest_first_once_flushed_and_return_when_they_are_loaded
 fn a_large_value_ages_out_unless_it_is_read_or_written_again_and_a_small_one_stays() {
     let (mut model, mut mvcc) = (Model::default(), Mvcc::new());
     let mut put = |mvcc: &mut Mvcc, key: &str, bytes| model.txn(mvcc, &[(key.into(), Some(vec![b'x'; bytes]))]);
-    for (key, bytes) in [("read", 2_000), ("rewritten", 2_000), ("small", 500), ("unread", 2_000), ("rewritten", 2_000)]
+    for (key, bytes) in [("read", 2_000), ("rewritten", 2_000), ("small", 450), ("unread", 2_000), ("rewritten", 2_000)]
     {
         put(&mut mvcc, key, bytes);
     }
