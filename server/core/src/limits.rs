@@ -514,6 +514,10 @@ pub const BALLAST_BYTES_USUAL: u64 = 64 << 20;
 /// The ballast takes at most the disk's size divided by this number, or twice [`BALLAST_BYTES_MIN`] if that is more.
 pub const BALLAST_DISK_FRACTION: u64 = 16;
 
+/// A follower that the quorum does not need keeps room for a snapshot of 1/n of its data, so that it can catch up after
+/// a delete.
+pub const RESCUE_ROOM_FRACTION: u64 = 2;
+
 /// How long writes wait for the keeper to free disk space; then growth is refused, so that other entries can pass.
 pub const DISK_PATIENCE: Duration = Duration::from_secs(2);
 

@@ -7,18 +7,11 @@
 //! A member that the quorum does not need also keeps room for a later snapshot. Otherwise a growing store would fill a
 //! small disk with one snapshot after another, until not even the snapshot of an empty store fits.
 
+use crate::limits::RESCUE_ROOM_FRACTION;
 use crate::snapshot::chunk::Chunk;
 
 /// The database that is built from a peer's snapshot is larger than the snapshot by 1/n.
 const DATABASE_OVERHEAD_FRACTION: u64 = 8;
-
-/// A member keeps room for a snapshot of 1/n of its data.
-const RESCUE_FRACTION: u64 = 2;
-
-/// The room that a member with `data_bytes` keeps, so that it can catch up from a snapshot after a delete.
-pub(crate) fn rescue_bytes(data_bytes: u64) -> u64 {
-    data_bytes / RESCUE_FRACTION
-}
 
 /// The free space that a fetch still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +51,7 @@ impl FetchSpace {
         let shared_bytes = snapshot_bytes.saturating_sub(file_bytes(missing));
         let freed_bytes = database_bytes.saturating_sub(shared_bytes);
 
-        let kept_bytes = rescue_bytes(snapshot_bytes).saturating_sub(freed_bytes);
+        let kept_bytes = (snapshot_bytes / RESCUE_ROOM_FRACTION).saturating_sub(freed_bytes);
         Self { total_bytes: need.total_bytes.saturating_add(kept_bytes), ..need }
     }
 

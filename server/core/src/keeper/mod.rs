@@ -36,7 +36,6 @@ mod merging;
 mod caching;
 
 pub use fetch_space::FetchSpace;
-pub(crate) use fetch_space::rescue_bytes;
 pub use free_space::{FreeSpace, bytes_to_grow};
 pub use host::{Event, Host};
 pub use pacing::Pause;

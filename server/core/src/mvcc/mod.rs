@@ -27,8 +27,8 @@ mod revision_log;
 mod read;
 mod restore;
 mod retained;
-mod counted_tree;
 mod tree_leaf;
+mod counted_tree;
 mod unflushed;
 mod write;
 

@@ -10,7 +10,7 @@
 //! If the quorum does not need a short follower, the follower stops accepting growth and falls behind, which preserves
 //! its reserved disk space. It cannot catch up from the log, because the deletes that would free space come after puts
 //! that it cannot store. So the leader *rescues* it with a snapshot, once the data has shrunk enough to fit. Until
-//! commits stall without it, neither entries nor a snapshot may take the [room for that rescue](rescue_bytes).
+//! commits stall without it, neither entries nor a snapshot may take the room for that rescue.
 //!
 //! The reports use the fields `reject_hint` and `index`, which raft ignores in heartbeats and their responses. Older
 //! versions leave them 0, and count as having room. No report affects what is committed: a wrong or lost one only
@@ -20,8 +20,7 @@ use super::Node;
 use crate::command;
 use crate::effect::Effect;
 use crate::input::Room;
-use crate::keeper::rescue_bytes;
-use crate::limits::{DISK_COPIES, RAFT_NUMBER_MAX};
+use crate::limits::{DISK_COPIES, RAFT_NUMBER_MAX, RESCUE_ROOM_FRACTION};
 use crate::types::{Index, MemberId, MonoMillis, Term};
 use raft::ProgressState;
 use raft::eraftpb::{EntryType, Message, MessageType};
@@ -184,7 +183,7 @@ impl Node {
         let disk_bytes = growth * copies;
 
         let rooms = &mut self.rooms;
-        let kept_bytes = rescue_bytes(rooms.own.snapshot.saturating_add(growth));
+        let kept_bytes = rooms.own.snapshot.saturating_add(growth) / RESCUE_ROOM_FRACTION;
         let is_within_grace = rooms.grace_bytes > 0 && disk_bytes + kept_bytes <= rooms.own.usable;
         let may_use_reserves = is_within_grace || is_blocking_commits;
         if !may_use_reserves || disk_bytes > rooms.own.usable {
