@@ -9,7 +9,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ack_before_fsync",
         "a write is acknowledged before its fsync",
-        &[Simulator(297, "R8"), Images("acknowledged up to")],
+        &[Simulator(51, "R8"), Images("acknowledged up to")],
         &[instead("wal/writer.rs", "self.file.sync()", "Ok(())")],
     ),
     mutant(
@@ -387,7 +387,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "avoider_keeps_leading",
         "a member that avoids leadership keeps the lead once it has won it",
-        &[Simulator(13, "V9")],
+        &[Simulator(25, "V9")],
         &[instead("raft/successor.rs", "self.transfer(ready[attempts as usize % ready.len()]);", "")],
     ),
     // The keeper.
