@@ -146,7 +146,7 @@ impl<D: Disk> Keeper<D> {
         let usable_bytes = headroom.usable_bytes;
         let snapshot_bytes = headroom.snapshot_bytes.saturating_sub(self.snapshotting.written_bytes());
 
-        // Only a snapshot frees the WAL. If the keeper is on its way to one, a stream of deletes must not take its room.
+        // Only a snapshot frees the WAL. If the keeper is on its way to one, deletes must not take its room.
         let is_keeper_working = is_reclaiming && !self.sweeping.is_held_back;
         if is_keeper_working && snapshot_bytes <= usable_bytes {
             let kept_bytes = snapshot_bytes + SNAPSHOT_MARGIN_SEGMENTS * self.policy.segment_bytes;
