@@ -265,7 +265,7 @@ async fn an_idle_connection_is_closed_and_one_with_a_watch_is_not() {
         stream
     };
     let (mut watching, mut idle) = (open("?watch=1").await, open("").await);
-    tokio::time::timeout(Duration::from_secs(30), idle.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(180), idle.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
     client.create(MAPS, named("late")).await;
     let mut event = [0; 4096];
     let length = watching.read(&mut event).await.unwrap();

@@ -2,6 +2,7 @@
 //! write is applied twice.
 
 use mechi_client::{Client, Error, Get, Outcome};
+use mechi_harness::cluster::Cluster;
 use mechi_harness::fixtures::{CALL_MAX, config, three};
 use mechi_harness::on_both;
 use mechi_harness::port::Port;
@@ -23,9 +24,25 @@ async fn version(client: &Client, key: &str) -> i64 {
     client.get(key.to_owned()).await.expect("reads").map_or(0, |found| found.version)
 }
 
+/// Three members, and a client of all that has written `key` through the first.
+async fn three_with_a_client_at_the_first(kind: Kind, key: &'static str) -> (Cluster, Client) {
+    let (cluster, any) = three(kind).await;
+    let lone = any.at(&cluster.members[0].endpoint()).expect("is an endpoint");
+    let first = lone.status().await.expect("tells").header.expect("has one").member_id;
+
+    // A client takes the next endpoint if its dial is slow, and an election can interrupt a write.
+    let client = until("a write through the first member", async || {
+        let client = Client::lazy(config((0..3).map(|n| cluster.members[n].endpoint()))).expect("are endpoints");
+        let header = client.put(key, "1").await.ok().and_then(|response| response.header);
+        header.is_some_and(|header| header.member_id == first).then_some(client)
+    })
+    .await;
+
+    (cluster, client)
+}
+
 async fn requests_continue_after_their_member_is_killed(kind: Kind) {
-    let (cluster, client) = three(kind).await;
-    client.put("k", "1").await.expect("writes");
+    let (cluster, client) = three_with_a_client_at_the_first(kind, "k").await;
     // A read is retried until it is answered.
     let reads = Cell::new(0);
     let reader = async {
@@ -66,8 +83,7 @@ async fn an_interrupted_write_is_unknown_and_not_repeated(kind: Kind) {
     const CONTROL_FRAME_BYTES: u64 = 30;
     const VALUE_BYTES: usize = 4_096;
 
-    let (cluster, client) = three(kind).await;
-    client.put("warm", "1").await.expect("writes");
+    let (cluster, client) = three_with_a_client_at_the_first(kind, "warm").await;
     // The socket accepts the request, but the paused member does not read it; the kill closes the connection.
     cluster.freeze(0).expect("freezes");
     let lease = tokio::spawn({
@@ -140,7 +156,7 @@ async fn the_client_leaves_a_member_without_a_leader(kind: Kind) {
     let (cluster, _) = three(kind).await;
     let endpoints = (0..3).map(|n| cluster.members[n].endpoint());
     let client = Client::connect(config(endpoints).require_leader()).await.expect("connects");
-    client.put("k", "1").await.expect("writes");
+    until("a write", async || client.put("k", "1").await).await;
     cluster.isolate(0);
     // The member may answer until it notices; then it answers `no leader`, and a read is retried elsewhere.
     cluster.wait_for_leader(&[1, 2]).await.expect("a leader");
@@ -152,8 +168,7 @@ async fn the_client_leaves_a_member_without_a_leader(kind: Kind) {
 }
 
 async fn the_client_leaves_a_paused_member(kind: Kind) {
-    let (cluster, client) = three(kind).await;
-    client.put("k", "1").await.expect("writes");
+    let (cluster, client) = three_with_a_client_at_the_first(kind, "k").await;
     cluster.freeze(0).expect("freezes");
     let hasty = client.with_timeout(Duration::from_secs(4));
     let error = hasty.put("k", "2").await.expect_err("nobody answers");
