@@ -9,7 +9,7 @@ use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS, Setup};
 use mechi_harness::process::{Kind, Server, http};
 use mechi_harness::usage::words_in;
-use mechi_harness::wait::SOON;
+use mechi_harness::wait::{SOON, until};
 use mechi_harness::wire::{Watching, put_all};
 use mechi_proto::etcdserverpb as pb;
 use mechi_server::failpoint::SITES;
@@ -157,6 +157,15 @@ async fn a_member_that_ends_in_a_snapshot_transfer_fetches_it_again() {
             let values = keys.map(|n| (format!("key/{n}"), vec![round as u8; VALUE_BYTES].into()));
             put_all(&mut client, values).await.expect("puts");
         }
+        // The leader keeps its whole log until it has two snapshots, and a slow first one may cover all of these puts.
+        until("the leader has two snapshots", async || {
+            let has_two = cluster.members[leader].log().matches("saved snapshot").count() >= 2;
+            if !has_two {
+                client.delete(vec![b'x'; 512 << 10]).await.expect("deletes nothing");
+            }
+            has_two
+        })
+        .await;
         member.spawn_with(&[("FAILPOINTS", &format!("{site}={action}"))]).expect("it starts");
         wait_for_end(member, text);
     }

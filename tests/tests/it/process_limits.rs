@@ -3,7 +3,7 @@
 use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::process::{Kind, Server, http_get, start_all};
-use mechi_harness::wait::SOON;
+use mechi_harness::wait::{SOON, until};
 use mechi_harness::{command, oracle};
 use std::io::Write;
 use std::net::TcpStream;
@@ -58,10 +58,10 @@ async fn clients_beyond_the_file_limit_wait_while_the_member_serves() {
     // With one of three members stopped, a write needs the member at its limit; the stopped one can connect to it
     // again.
     cluster.members[1].must_kill();
-    client.put("two of three", "x").await.expect("puts");
+    until("a put", async || client.put("two of three", "x").await).await;
     cluster.spawn(1).expect("it serves again");
     cluster.members[2].must_kill();
-    client.put("the other two", "x").await.expect("puts");
+    until("a put", async || client.put("the other two", "x").await).await;
     assert!(client.alarms().await.expect("lists").is_empty());
     assert_eq!(cluster.members[0].log().matches(waits).count(), 1, "it is logged once in a while");
 

@@ -126,9 +126,11 @@ fn downgrade_status_names_a_stopped_member_and_still_asks_the_others() {
     let cluster = Cluster::direct(Kind::Mechi, None, 3, &[]).expect("it starts");
     mechictl(&cluster, "downgrade enable 6");
     cluster.members[0].must_stop();
-    let status = command::ctl(oracle::mechictl(), &cluster.members[1].endpoint(), "downgrade status");
-    status.fails_with("it cannot be asked");
-    assert_eq!(status.said.matches("for version 6").count(), 2, "{}", status.said);
+    wait::blocking("both other members report the downgrade", || {
+        let status = command::ctl(oracle::mechictl(), &cluster.members[1].endpoint(), "downgrade status");
+        if status.said.matches("for version 6").count() == 2 { Ok(status) } else { Err(status.said) }
+    })
+    .fails_with("it cannot be asked");
 }
 
 /// Repeats a call of mechictl until it succeeds.

@@ -483,7 +483,7 @@ async fn after_a_change_of_leader_no_response_has_an_older_term_than_the_put_bef
     let mut client = cluster.connect(0).await.expect("answers");
     let mut watching = Watching::on(&mut client, prefix("k")).await;
     for _ in 0..5 {
-        cluster.move_leader((cluster.leader().await.expect("one leads") + 1) % 3).await.expect("moves");
+        cluster.make_leader((cluster.leader().await.expect("one leads") + 1) % 3).await.expect("moves");
         until("the new leader is known", async || client.get("k").await.ok()).await;
         let put = client.kv.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.expect("puts");
         let term = put.into_inner().header.expect("a header").raft_term;

@@ -190,16 +190,15 @@ async fn a_leader_without_a_quorum_keeps_its_uncommitted_entry_when_its_segment_
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_are_replaced_and_trimmed_all_the_time_are_not_reported() {
     let (server, mut client) = Server::mechi(&[SMALL_LOG]).connected().await;
-    until("two passes", async || {
+    until("two passes and three snapshots", async || {
         churn(&server.endpoint(), 2, 1).await;
         let revision = client.put("k", "v").await.expect("puts");
         let request = mechi_proto::etcdserverpb::CompactionRequest { revision, physical: true };
         client.kv.compact(request).await.expect("compacts");
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        metric(&server, "mechi_scrub_passes_total") >= 2
+        metric(&server, "mechi_scrub_passes_total") >= 2 && server.log().matches("saved snapshot").count() > 2
     })
     .await;
-    assert!(server.log().matches("saved snapshot").count() > 2);
     assert_eq!(metric(&server, "mechi_damaged_files_total"), 0);
 }
 

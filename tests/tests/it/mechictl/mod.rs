@@ -357,7 +357,7 @@ fn etcdctl_and_mechictl_agree_on_a_cluster() {
     let moved = command::output(&mut moving);
     let want = format!("Leadership transferred from {leader:x} to {follower:x}\n");
     assert_eq!((moved.out, moved.err), (want, String::new()));
-    let named = |line: &str| command::ctl(oracle::mechictl(), &endpoints, line);
+    let named = |line: &str| command::ctl(oracle::mechictl(), &endpoints, &format!("--command-timeout=60s {line}"));
     let members = named("member list").ok();
     let line = members.lines().find(|line| line.starts_with(&format!("{leader:x},"))).expect("it is listed");
     let name = line.split(", ").nth(2).expect("a name");

@@ -7,7 +7,7 @@ use mechi_harness::process::start_all;
 
 /// Runs `mechictl` at the first member.
 fn mechictl(cluster: &Changing, line: &str) -> Ran {
-    command::ctl(oracle::mechictl(), &cluster.members[0].endpoint(), line)
+    cluster.members[0].mechictl(line)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,6 +38,7 @@ async fn two_members_are_added_at_once_while_another_is_down() {
     let mut cluster = Changing::of_three().await;
     let down = cluster.members.pop().expect("three members");
     down.must_kill();
+    until("the others have elected a leader", async || cluster.client().await.get("a").await).await;
     let added = [cluster.add(false).await, cluster.add(false).await];
     cluster.client().await.put("a", "1").await.expect("two of five listed members are still a quorum");
     added.iter().for_each(|(_, server)| server.spawn_only().expect("it starts"));
@@ -66,7 +67,7 @@ async fn a_removal_that_would_end_the_quorum_is_refused_and_a_removed_member_can
     let (running, dead) = (cluster.grow().await, cluster.grow().await);
     let server = cluster.members.pop().expect("three members");
     server.must_kill();
-    cluster.client().await.put("a", "1").await.expect("the others have noticed, and elected a leader");
+    until("the others have noticed, and elected a leader", async || cluster.client().await.put("a", "1").await).await;
     mechictl(&cluster, &format!("member remove {running:x}")).fails_with("unhealthy cluster");
     mechictl(&cluster, &format!("member remove {dead:x}")).ok();
     server.spawn_only().expect("the program starts");

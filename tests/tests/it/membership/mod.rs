@@ -55,7 +55,7 @@ impl Changing {
 
     async fn list(&self) -> Vec<pb::Member> {
         let request = pb::MemberListRequest { linearizable: true };
-        self.client().await.cluster.member_list(request).await.expect("lists").into_inner().members
+        self.members[0].call(async |mut client| client.cluster.member_list(request).await).await.into_inner().members
     }
 
     /// Adds a member to the list; returns what to start.

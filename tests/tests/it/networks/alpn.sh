@@ -35,7 +35,7 @@ curl -sN --http2 --noproxy '*' --cacert ca.crt --cert all.crt --key all.key http
 watch=$!
 eventually watchers 1
 serves 1
-at 1 put w 1
+eventually at 1 put w 1
 eventually grep -q events watch.log
 kill $watch
 eventually watchers 0

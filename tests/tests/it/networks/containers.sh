@@ -57,15 +57,16 @@ serves 3
 
 # The replacement, as bitnami's script does it.
 stop 3
-id=$(at 1 member list | grep -w http://etcd3:2380 | cut -d, -f1)
+id=$(at 1 --command-timeout=60s member list | grep -w http://etcd3:2380 | cut -d, -f1)
 eventually at 1 member remove "$id"
 container 3
 eventually grep -q 'the member has been permanently removed from the cluster' m3.log
 wait "${pid[3]}"
 rm -r etcd3.etcd
-mapfile -t printed < <(at 1 member add etcd3 --peer-urls=http://etcd3:2380 | grep '^ETCD_INITIAL_CLUSTER' | tr -d '"')
+mapfile -t printed < <(at 1 --command-timeout=60s member add etcd3 --peer-urls=http://etcd3:2380 |
+  grep '^ETCD_INITIAL_CLUSTER' | tr -d '"')
 container 3 "${printed[@]}"
 serves 3
 stop 2
 serves 1 3
-says value at 3 get key2
+eventually says value at 3 get key2

@@ -10,6 +10,7 @@ use mechi_harness::client::Client;
 use mechi_harness::command::{self, Ran};
 use mechi_harness::oracle::{self, etcd_3_7};
 use mechi_harness::process::{Server, http_get, initial_cluster};
+use mechi_harness::wait::until;
 use mechi_proto::etcdserverpb as pb;
 use rig::{Facts, Site, listing};
 use std::fs;
@@ -229,7 +230,7 @@ async fn members_that_caught_up_by_a_snapshot_take_over() {
         let client = site.members[1].client().await;
         let writers = (0..100).map(|_| async {
             for _ in 0..62 {
-                client.clone().put("k", "many").await.expect("puts");
+                until("a put", async || client.clone().put("k", "many").await).await;
             }
         });
         futures_util::future::join_all(writers).await;

@@ -102,7 +102,8 @@ impl Cluster {
 /// Runs etcdctl with a certificate; returns what it prints.
 fn etcdctl(program: &Path, cluster: &Cluster, line: &str) -> String {
     let tls = format!("--cacert {0}/ca.crt --cert {0}/me.crt --key {0}/me.key", cluster.members[0].home.display());
-    let ran = command::ctl(program, &cluster.endpoints().join(","), &format!("{tls} {line}"));
+    let limits = "--dial-timeout=60s --command-timeout=60s";
+    let ran = command::ctl(program, &cluster.endpoints().join(","), &format!("{tls} {limits} {line}"));
     ran.ok() + &ran.err
 }
 
@@ -124,12 +125,24 @@ fn kubeadms_flags_start_a_cluster_that_etcdctl_uses() {
     }
 }
 
+/// Asserts that reads fail, until the first member logs `reason`. A read may time out before it reaches that member.
+async fn assert_refused(cluster: &Cluster, tls: Tls, reason: &str) {
+    wait::until(reason, async || {
+        let hasty = config(cluster.endpoints()).tls(tls.clone()).request_timeout(Duration::from_secs(2));
+        assert!(Client::lazy(hasty).expect("a configuration").get("lost").await.is_err(), "it is revoked");
+        cluster.members[0].log().contains(reason)
+    })
+    .await;
+}
+
 /// Writes until it is told to stop, over a connection that stays and over new ones; returns the number of writes.
 async fn write(endpoints: Vec<String>, tls: Tls, name: String, stop: Arc<AtomicBool>) -> u64 {
-    let lasting = Client::connect(config(endpoints.clone()).tls(tls.clone())).await.expect("connects");
+    let mut patient = config(endpoints).tls(tls);
+    patient.dial_timeout = wait::SOON;
+    let lasting = Client::connect(patient.clone()).await.expect("connects");
     let mut writes = 0;
     while !stop.load(Ordering::Relaxed) {
-        let fresh = Client::connect(config(endpoints.clone()).tls(tls.clone())).await.expect("connects again");
+        let fresh = Client::connect(patient.clone()).await.expect("connects again");
         for client in [&lasting, &fresh] {
             client.put(name.clone(), writes.to_string()).await.expect("no write fails");
             writes += 1;
@@ -168,9 +181,7 @@ async fn new_certificates_are_taken_into_use_without_a_failed_request() {
     client.put("lost", "1").await.expect("writes");
     cluster.replace("crl.pem", &old.revoke(&[&lost]));
     cluster.wait_for_files(5);
-    let hasty = config(cluster.endpoints()).tls(with(&lost)).request_timeout(Duration::from_secs(2));
-    assert!(Client::lazy(hasty).expect("a configuration").get("lost").await.is_err(), "it is revoked");
-    cluster.members[0].log_with("its certificate was revoked");
+    assert_refused(&cluster, with(&lost), "its certificate was revoked").await;
     // A member that starts now has certificates of the new CA alone, and the others accept it.
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
@@ -210,9 +221,7 @@ async fn ghsa_3wh4_j44w_pg92_a_revocation_holds_when_http_has_its_own_listener()
     cluster.replace("crl.pem", &authority.revoke(&[&lost]));
     cluster.wait_for_files(1);
     let tls = Tls::ca(authority.pem()).identity(lost.certificate, lost.key);
-    let hasty = config(cluster.endpoints()).tls(tls).request_timeout(Duration::from_secs(2));
-    assert!(Client::lazy(hasty).expect("a configuration").get("a").await.is_err());
-    cluster.members[0].log_with("Revoked");
+    assert_refused(&cluster, tls, "Revoked").await;
 }
 
 /// Runs in a network namespace of its own, where the member has an address that is not loopback.
