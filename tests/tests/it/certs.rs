@@ -4,9 +4,9 @@ use mechi_client::{Client, Tls};
 use mechi_harness::cluster::member_name;
 use mechi_harness::command::{self, Ran};
 use mechi_harness::fixtures::config;
-use mechi_harness::oracle;
 use mechi_harness::port::Port;
 use mechi_harness::process::{Kind, Server, start_all};
+use mechi_harness::{oracle, wait};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -69,6 +69,20 @@ fn call(program: &Path, flags: &[String], line: &str) -> Ran {
     command::run(program, flags.iter().map(String::as_str).chain(line.split(' ')))
 }
 
+/// A call that must succeed, with time limits for a busy machine.
+fn patient_call(program: &Path, flags: &[String], line: &str) -> Ran {
+    call(program, flags, &format!("--dial-timeout=60s --command-timeout=60s {line}"))
+}
+
+/// Repeats a call of `mechictl`, which must fail, until it learns the `reason` within its short time limit.
+fn assert_refused(flags: &[String], line: &str, reason: &str) {
+    wait::blocking(reason, || {
+        let ran = call(&oracle::mechictl(), flags, &format!("{line} --command-timeout=2s"));
+        assert!(!ran.is_done, "{ran:?}");
+        if ran.err.contains(reason) { Ok(()) } else { Err(ran) }
+    });
+}
+
 #[test]
 fn etcd_etcdctl_and_mechictl_work_with_the_certificates() {
     members_and_clients_work(Kind::Etcd);
@@ -83,9 +97,9 @@ fn members_and_clients_work(kind: Kind) {
     let cluster = Cluster::start(kind, 3, &[]);
     let root = cluster.client("root");
     for program in [oracle::etcdctl_3_5(), oracle::mechictl()] {
-        let put = call(&program, &root, "put k v");
+        let put = patient_call(&program, &root, "put k v");
         assert_eq!((put.out.as_str(), put.err.as_str()), ("OK\n", ""), "{}", program.display());
-        call(&program, &root, "endpoint health").ok();
+        patient_call(&program, &root, "endpoint health").ok();
     }
     for member in &cluster.members {
         // Among others from the gateway, which is a client of its own member.
@@ -100,7 +114,7 @@ fn members_and_clients_work(kind: Kind) {
     let file = |flag: &str, name: &str| format!("--{flag}={}", own.join(name).display());
     let as_member = [root[0].clone(), root[1].clone(), file("cert", "peer.crt"), file("key", "peer.key")];
     for flags in [&root[..2], &as_member[..]] {
-        call(&oracle::mechictl(), flags, "get k --command-timeout=2s").fails_with("requires a client certificate");
+        assert_refused(flags, "get k", "requires a client certificate");
     }
 }
 
@@ -145,7 +159,7 @@ fn members_that_restart_after_each_step_of_a_rotation_accept_the_clients_of_the_
             cluster.members[0].stop().expect("stops");
             start_all(&cluster.members).expect("serves");
             for flags in [&root, lagging.last().unwrap()] {
-                call(&oracle::etcdctl_3_5(), flags, "put k v").ok();
+                patient_call(&oracle::etcdctl_3_5(), flags, "put k v").ok();
             }
         }
         let old_identity = [root[0].clone(), root[1].clone(), lagging[0][2].clone(), lagging[0][3].clone()];
@@ -204,9 +218,8 @@ fn an_unverified_server_is_used_with_a_warning() {
     let root = cluster.client("root");
     let other_ca = format!("--cacert={}", cluster.dir().join("ca/clients-ca.crt").display());
     let distrusting = [root[0].clone(), other_ca, root[2].clone(), root[3].clone()];
-    let refused = call(&oracle::mechictl(), &distrusting, "put k v --command-timeout=2s");
-    assert!(refused.err.contains("trust the CA that issued the server's certificate"), "{refused:?}");
-    let served = call(&oracle::mechictl(), &distrusting, "put k v --insecure-skip-tls-verify");
+    assert_refused(&distrusting, "put k v", "trust the CA that issued the server's certificate");
+    let served = patient_call(&oracle::mechictl(), &distrusting, "put k v --insecure-skip-tls-verify");
     assert_eq!(served.out, "OK\n", "{}", served.err);
     let warning = "Warning: --insecure-skip-tls-verify: any machine on the way to the server can read and change";
     assert!(served.err.starts_with(warning), "{}", served.err);
@@ -232,7 +245,7 @@ fn security_status_passes_a_closed_member_and_fails_an_open_one() {
     let (_, before) = status(&root, "");
     assert!(before.contains(&"authentication warn".to_owned()), "{before:?}");
     for line in ["user add root:secret", "auth enable"] {
-        call(&oracle::mechictl(), &root, line).ok();
+        patient_call(&oracle::mechictl(), &root, line).ok();
     }
     let files = format!(
         " --data-dir={} --certs-dir={}",

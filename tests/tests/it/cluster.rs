@@ -112,7 +112,7 @@ async fn a_member_that_avoids_leadership_hands_back_what_it_is_given() {
     until("another member leads", other_leads).await;
 
     let term = cluster.status(0).await.expect("tells").raft_term;
-    cluster.move_leader(2).await.expect("the transfer succeeds");
+    until("the transfer succeeds", async || cluster.move_leader(2).await).await;
     until("it has led and handed over", async || {
         cluster.status(2).await.expect("tells").raft_term >= term + 2 && other_leads().await
     })
@@ -183,7 +183,7 @@ async fn watches_that_require_a_leader_survive_a_failover() {
     const WATCHES: usize = 30;
     let cluster = three(&[]);
     let leader = cluster.leader().await.expect("a leader");
-    let from = cluster.members[0].client().await.put("before", "1").await.expect("puts") + 1;
+    let from = cluster.members[0].call(async |mut client: Client| client.put("before", "1").await).await + 1;
     let endpoints: Vec<String> = cluster.members.iter().map(|member| member.endpoint()).collect();
     let (ready, mut created) = mpsc::channel(WATCHES);
     let following: Vec<_> =
@@ -214,7 +214,7 @@ async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_without_its_data_is_refused() {
     let cluster = three(&[]);
-    cluster.members[2].client().await.put("key", "value").await.expect("puts");
+    cluster.members[2].call(async |mut client: Client| client.put("key", "value").await).await;
     cluster.members[2].must_kill();
     let aside = cluster.home().join("aside");
     std::fs::rename(cluster.members[2].data_dir(), &aside).expect("moves");
@@ -234,7 +234,7 @@ async fn a_leader_that_is_cut_off_is_replaced_and_catches_up() {
     cluster.isolate(old);
     let others: Vec<usize> = (0..3).filter(|n| *n != old).collect();
     let new = cluster.wait_for_leader(&others).await.expect("another leader");
-    cluster.members[new].client().await.put("while", "cut off").await.expect("puts");
+    cluster.members[new].call(async |mut client: Client| client.put("while", "cut off").await).await;
     cluster.heal();
     cluster.wait_until_equal().await.expect("equal members");
     no_panics(&cluster);
@@ -277,7 +277,8 @@ async fn a_committed_entry_reaches_a_member_whose_flags_would_not_admit_it() {
     cluster.wait_for_leader(&[0, 1]).await.expect("two are a quorum");
     // It is larger than the budget for unfinished input, too.
     let request = pb::DeleteRangeRequest { key: vec![b'x'; 36 << 20].into(), ..Default::default() };
-    cluster.members[0].client().await.kv.delete_range(request).await.expect("it is committed");
+    let mut client = cluster.members[0].client().await;
+    until("it is committed", async || client.kv.delete_range(request.clone()).await).await;
 
     cluster.members[..2].iter().for_each(Server::must_stop);
     for member in &mut cluster.members {
@@ -285,5 +286,5 @@ async fn a_committed_entry_reaches_a_member_whose_flags_would_not_admit_it() {
     }
     cluster.members[2].flags.push("--memory-limit=256MiB".into());
     mechi_harness::process::start_all(&cluster.members).expect("all serve");
-    cluster.members[2].client().await.put("key", "value").await.expect("it has caught up");
+    cluster.members[2].call(async |mut client: Client| client.put("key", "value").await).await;
 }

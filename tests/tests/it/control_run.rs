@@ -102,12 +102,12 @@ async fn a_deployment_is_created_scaled_and_deleted_with_a_valid_history(kind: K
     assert!(crowded <= 4, "{crowded} pods of one core each are on a node of four");
 
     // After the leader is killed, the other process continues.
-    let (name, token) = leader(&kv, "scheduler").await.expect("somebody leads");
+    let (name, token) = until("somebody leads", async || leader(&kv, "scheduler").await).await;
     let (killed, left) = if name == "one" { (one, two) } else { (two, one) };
     killed.must_kill();
     scale(&api, "default", 70).await;
     available(&api, "default", 70).await;
-    let (name, next) = leader(&kv, "scheduler").await.expect("somebody leads");
+    let (name, next) = until("somebody leads", async || leader(&kv, "scheduler").await).await;
     assert!(next > token, "{name} leads under {next}, after {token}");
 
     // Its metrics, which are updated once a second, say so too.

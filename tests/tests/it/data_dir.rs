@@ -2,6 +2,7 @@
 
 use mechi_harness::cluster::Cluster;
 use mechi_harness::process::{Kind, Server, start_all};
+use mechi_harness::wait::until;
 use mechi_harness::{files, oracle};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -43,7 +44,7 @@ async fn the_directory_of_another_member_is_refused() {
     let mut client = cluster.members[0].client().await;
     // More than one write: each entry tells a member that those before it are committed, including the members' names.
     for _ in 0..3 {
-        client.put("key", "value").await.expect("puts");
+        until("a put", async || client.put("key", "value").await).await;
     }
     cluster.members.iter().for_each(Server::must_kill);
     // As if a volume were mounted at the wrong member, which would then vote in another member's name.

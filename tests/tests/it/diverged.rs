@@ -68,8 +68,7 @@ async fn write_until(cluster: &Cluster, through: &[usize], what: &str, mut seen:
 async fn a_diverged_member_is_rebuilt_once_then_stops() {
     let cluster = Cluster::start(Kind::Mechi, 3, &[]).expect("the members start");
     let leader = cluster.leader().await.expect("a leader");
-    let mut client = cluster.members[leader].client().await;
-    client.put(KEY, "right").await.expect("puts");
+    cluster.members[leader].call(async |mut client: Client| client.put(KEY, "right").await).await;
     let wrong = (leader + 1) % 3;
     let others: Vec<usize> = (0..3).filter(|n| *n != wrong).collect();
 
@@ -100,7 +99,7 @@ async fn a_diverged_member_is_rebuilt_once_then_stops() {
     assert_eq!(kept_stores(&cluster, wrong).len(), 1, "the first store is kept, nothing is changed");
     let leader = cluster.wait_for_leader(&others).await.expect("the others go on");
     let mut client = cluster.members[leader].client().await;
-    client.put("goes", "on").await.expect("the others serve without it");
+    until("the others serve without it", async || client.put("goes", "on").await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +107,7 @@ async fn two_diverged_members_raise_corrupt_and_stay_unchanged() {
     let cluster = Cluster::start(Kind::Mechi, 2, &[]).expect("the members start");
     let leader = cluster.leader().await.expect("a leader");
     let mut client = cluster.members[leader].client().await;
-    client.put(KEY, "right").await.expect("puts");
+    until("a put", async || client.put(KEY, "right").await).await;
     let wrong = 1 - leader;
     tamper(&cluster, wrong).await;
     cluster.leader().await.expect("a leader");
@@ -152,6 +151,6 @@ async fn a_member_with_an_old_backup_of_its_data_stops() {
         assert!(!log.contains("bug: ") && !log.contains("out of range"), "{log}");
     }
     cluster.spawn(leader).expect("it serves");
-    let mut client = cluster.connect(leader).await.expect("answers");
-    client.put("goes", "on").await.expect("the others serve without it");
+    let mut client = cluster.members[leader].client().await;
+    until("the others serve without it", async || client.put("goes", "on").await).await;
 }

@@ -102,7 +102,7 @@ async fn only_slow_requests_are_logged() {
     client.kv.range(future).await.expect_err("future");
     for (labels, count) in [("success=\"true\",type=\"Put\"", 1.0), ("success=\"false\",type=\"Range\"", 1.0)] {
         let line = format!("etcd_server_request_duration_seconds_count{{{labels}}}");
-        assert_eq!(metric(&at, &line), Some(count), "{line}");
+        wire::counts(&at, &line, count).await;
     }
     for there in ["process_network_receive_bytes_total", "process_network_transmit_bytes_total"] {
         assert!(metric(&at, there) > Some(0.0), "{there}");

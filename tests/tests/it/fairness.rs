@@ -11,7 +11,7 @@ use tonic_types::StatusExt;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_names_the_limit_and_a_retry_time_and_spares_other_clients() {
     let cluster = Cluster::direct(Kind::Mechi, None, 2, &["--election-timeout=5000"]).expect("it starts");
-    let (noisy, mut other) = (cluster.connect(0).await.expect("answers"), cluster.connect(0).await.expect("answers"));
+    let (noisy, mut other) = (cluster.members[0].client().await, cluster.members[0].client().await);
     // Without a quorum, linearizable reads keep their seats.
     cluster.freeze(1).expect("it runs");
     let mut reads: FuturesUnordered<_> = (0..600).map(|_| async { noisy.clone().get("a").await }).collect();

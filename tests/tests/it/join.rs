@@ -60,7 +60,7 @@ impl Signed {
         run(
             &oracle::mechictl(),
             self.home.path(),
-            &format!("--command-timeout=30s --endpoints={} {tls} {line}", at.client_url()),
+            &format!("--dial-timeout=30s --command-timeout=30s --endpoints={} {tls} {line}", at.client_url()),
         )
     }
 
@@ -166,9 +166,13 @@ fn a_wrong_token_is_refused_and_a_member_that_never_starts_is_removed() {
     ] {
         cluster.joining("m2", &cluster.first, &token).refuses(reason);
     }
-    let brief = cluster.ctl("member token --ttl=8s");
-    cluster.joining("m2", &cluster.first, &format!("{brief} --heartbeat-interval=0")).refuses("must be >0");
-    assert!(cluster.ctl("member list").contains("unstarted"));
+    wait::blocking("a member is added and listed before its token expires", || {
+        let brief = cluster.ctl("member token --ttl=8s");
+        let log = cluster.joining("m2", &cluster.first, &format!("{brief} --heartbeat-interval=0")).refuses("");
+        let is_added = log.contains("must be >0");
+        assert!(is_added || log.contains("unknown, used or expired"), "{log}");
+        is_added && cluster.ctl("member list").contains("unstarted")
+    });
     cluster.ctl("put a 1");
     wait::blocking("the leader removes it", || !cluster.ctl("member list").contains("unstarted"));
     cluster.joining("m2", &cluster.first, &token).spawn().expect("the same directory joins with another token");

@@ -62,6 +62,14 @@ impl Keeping {
         let answer = tokio::time::timeout(SOON, self.answers.message()).await.expect("soon");
         answer.expect("the stream is well").expect("the stream goes on")
     }
+
+    /// Renews leases, which must still live.
+    async fn renew(&mut self, ids: &[i64]) {
+        for id in ids {
+            self.ask(*id).await;
+            assert!(self.answer().await.ttl > 0, "lease {id} has ended");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,24 +78,26 @@ async fn a_lease_ends_with_all_its_keys_in_one_revision() {
     // Longer than the requests that use these leases take on a busy machine.
     const TTL: i64 = 8;
     let (server, mut client) = Server::mechi(&[]).connected().await;
+    let (mut other, mut owner) = (server.client().await, server.client().await);
+    grant(&mut client, 7, 1_000).await;
     grant(&mut client, 5, TTL).await;
     grant(&mut client, 6, TTL).await;
-    grant(&mut client, 7, 1_000).await;
-    // A few transactions: on a slow disk, one put for each key would outlast the lease.
+    let mut keeping = Keeping::open(&mut other, 6).await;
+    // On a busy machine, these writes together could outlast the leases.
     let keys: Vec<usize> = (0..KEYS).collect();
     for keys in keys.chunks(100) {
+        keeping.renew(&[5, 6]).await;
         let success = keys.iter().map(|n| put_op(format!("l/{n:03}"), 5)).collect();
         client.kv.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("puts");
     }
+    keeping.renew(&[5, 6]).await;
     put(&mut client, "l/000".into(), 7).await;
     put(&mut client, "l/001".into(), 0).await;
     put(&mut client, "kept".into(), 6).await;
-    let mut other = server.client().await;
-    let mut keeping = Keeping::open(&mut other, 6).await;
+    keeping.renew(&[5, 6]).await;
     let watched = pb::WatchCreateRequest { prev_kv: true, ..prefix("l/") };
     let mut watching = Watching::on(&mut client, watched).await;
     let renewed = Instant::now();
-    let mut owner = server.client().await;
     drop(Keeping::open(&mut owner, 5).await);
     let ended = until("the lease ends", async || {
         let next = tokio::time::timeout(Duration::from_millis(500), watching.next()).await;
@@ -109,6 +119,7 @@ async fn a_lease_ends_with_all_its_keys_in_one_revision() {
     assert_eq!(time_to_live(&mut client, 7).await.keys, [Bytes::from("l/000")]);
     keeping.ask(5).await;
     assert_eq!(keeping.answer().await.ttl, 0, "an ended lease is answered, not refused");
+    keeping.renew(&[6]).await;
     let endpoint = server.endpoint();
     counts(&endpoint, "etcd_debugging_server_lease_expired_total", 1.0).await;
     counts(&endpoint, "etcd_debugging_lease_granted_total", 3.0).await;

@@ -55,7 +55,9 @@ async fn a_local_cluster_keeps_its_data_over_restarts() {
     let local = start(&["--members=3", &dir_flag, &base_port], &[]);
     let endpoints = endpoints_of(&local);
     assert_eq!(endpoints.len(), 3);
-    Client::connect(&endpoints[0]).await.expect("answers").put("key", "value").await.expect("puts");
+    let mut client = Client::connect(&endpoints[0]).await.expect("answers");
+    until("a put", async || client.put("key", "value").await).await;
+    drop(client);
 
     // A second cluster in the same directory is refused.
     start(&[&dir_flag], &[]).fails_with("a local cluster runs in");

@@ -24,7 +24,7 @@ async fn holders_on_different_members_never_overlap_and_get_rising_revisions() {
     let cluster = Cluster::direct(Kind::Mechi, None, 3, &NO_ELECTIONS).expect("it starts");
     let mut holders = JoinSet::new();
     for n in 0..9 {
-        let mut client = cluster.connect(n % 3).await.expect("answers");
+        let mut client = cluster.members[n % 3].client().await;
         holders.spawn(async move {
             let mut spans = Vec::new();
             for _ in 0..20 {

@@ -23,7 +23,7 @@ async fn an_absent_directory_is_not_created_and_a_long_absence_leaves_a_gap() {
     server.log_with("a new backup begins after a gap");
     let missed = source.list()[0]["to"]["revision"].as_i64().expect("a revision") + 1;
     assert!(source.run("list", &[]).expect("listed").contains(&format!("gap: no backup has the revisions {missed}-")));
-    assert_eq!(metric(&server, "gap_revisions"), (last - missed) as f64);
+    until("the metric has the gap", async || metric(&server, "gap_revisions") == (last - missed) as f64).await;
     is_refused(source.restore(&[&format!("--at={missed}")]), "no backup has revision");
     assert_eq!(source.restore(&[&format!("--at={spooled}")]).expect("whole").1.len(), 2);
     assert_eq!(source.restore(&[]), Ok((last, client.all().await.expect("keys").kvs)));
@@ -36,7 +36,7 @@ async fn a_downgrade_is_ready_only_after_a_new_full_copy_and_leaves_no_gap() {
     server.log_with("all members support this feature level");
     source.proven(1).await;
     let first = source.proven(client.put("before", "1").await.expect("put")).await;
-    let downgrade = |line: &str| command::ctl(oracle::mechictl(), &server.endpoint(), &format!("downgrade {line}"));
+    let downgrade = |line: &str| server.mechictl(&format!("downgrade {line}"));
     fs::rename(&source.location, source.path("away")).expect("ours");
     downgrade("enable 6").ok();
     until("the data is rewritten", async || server.log().matches("saved snapshot").count() >= 2).await;

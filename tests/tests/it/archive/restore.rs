@@ -29,7 +29,8 @@ async fn a_restored_member_has_the_keys_leases_and_users_of_the_moment() {
     client.kv.compact(pb::CompactionRequest { revision: last, physical: true }).await.expect("compacted");
     let newest = client.all().await.expect("keys").kvs;
     let folder = source.proven(last).await;
-    assert_eq!((metric(&server, "proof_replays"), metric(&server, "proven_revision")), (1.0, last as f64));
+    let proof = || (metric(&server, "proof_replays"), metric(&server, "proven_revision"));
+    until("the metrics have the proof", async || proof() == (1.0, last as f64)).await;
     server.stop().expect("it stops");
 
     assert_eq!(source.restore(&[]), Ok((last, newest)));

@@ -6,6 +6,7 @@ use mechi_client::{Client, Config, Error, Kind as Why, Tls, WatchOptions};
 use mechi_harness::certificates::Authority;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::files;
+use mechi_harness::fixtures::CALL_MAX;
 use mechi_harness::process::{Kind, Server, start_all};
 use mechi_harness::wait::until;
 use mechi_proto::authpb::Permission;
@@ -23,7 +24,7 @@ const ROOT: &str = "a long secret of root";
 const ANN: &str = "a long secret of ann";
 
 fn config(endpoints: impl IntoIterator<Item = String>) -> Config {
-    Config::new(endpoints.into_iter().collect::<Vec<_>>())
+    Config::new(endpoints.into_iter().collect::<Vec<_>>()).request_timeout(CALL_MAX)
 }
 
 async fn connect(endpoints: &[String], user: &str, password: &str) -> Client {

@@ -42,7 +42,7 @@ async fn requests_that_nospace_refused_stay_refused() {
 async fn leases_that_etcd_granted_and_revoked_without_a_user_are_granted_and_revoked() {
     let etcd = start_etcd_3_5();
     for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
-        command::ctl(oracle::etcdctl_3_5(), &etcd.endpoint(), line).ok();
+        command::ctl(oracle::etcdctl_3_5(), &etcd.endpoint(), &format!("--command-timeout=60s {line}")).ok();
     }
     let (old, mut client) = (database(&etcd), etcd.client().await);
     for id in [7, 8] {

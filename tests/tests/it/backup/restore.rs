@@ -27,7 +27,7 @@ async fn a_restored_cluster_is_another_one_with_a_higher_revision() {
     let request = pb::RangeRequest { key: "a".into(), revision: later, ..Default::default() };
     let refused = client.kv.range(request).await.expect_err("it is compacted");
     assert!(refused.message().contains("has been compacted"), "{refused}");
-    let config = mechi_client::Config::new([second.endpoint()]);
+    let config = mechi_harness::fixtures::config([second.endpoint()]);
     let informer = mechi_client::Client::connect(config).await.expect("it answers");
     let mut watch =
         informer.watch(mechi_client::WatchOptions::prefix("").from_revision(later + 1)).await.expect("a watch");

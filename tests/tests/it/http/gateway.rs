@@ -1,6 +1,7 @@
 //! The JSON gateway beside etcd's: the forms of a request, WebSockets, and web pages.
 
-use mechi_client::{Client, Config};
+use mechi_client::Client;
+use mechi_harness::fixtures::config;
 use mechi_harness::process::{Kind, Server, http};
 use mechi_harness::wait::SOON;
 use serde_json::Value;
@@ -224,7 +225,7 @@ async fn a_websocket_from_the_members_own_origin_needs_a_valid_token_under_any_o
     // A page under a rebound name can invent a token, which nothing checks while authentication is disabled.
     let invented = "Sec-WebSocket-Protocol: Bearer, abcdefghijklmnop.1\r\n";
     assert_eq!((open("member:1", "").0, open("member:1", invented).0), (403, 403));
-    let client = Client::connect(Config::new([server.endpoint()])).await.expect("answers");
+    let client = Client::connect(config([server.endpoint()])).await.expect("answers");
     client.user_add("root".into(), Some("secret".into())).await.expect("adds");
     client.user_grant_role("root".into(), "root".into()).await.expect("grants");
     client.auth_enable().await.expect("enables");

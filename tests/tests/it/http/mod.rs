@@ -263,7 +263,7 @@ async fn hundreds_of_connections_and_streams_are_all_served() {
 async fn a_member_keeps_serving_after_deadlines_cancels_and_large_messages() {
     let (server, mut client) = Server::mechi(&[]).connected().await;
     // A call to the paused process reaches its deadline in the client; the server later finds the deadline exceeded.
-    server.signal(19).expect("stops");
+    server.freeze().expect("stops");
     let mut request = tonic::Request::new(pb::PutRequest { key: "late".into(), ..Default::default() });
     request.set_timeout(Duration::from_millis(100));
     let late = client.kv.put(request).await.expect_err("too late");
@@ -277,7 +277,7 @@ async fn a_member_keeps_serving_after_deadlines_cancels_and_large_messages() {
         });
     }
     waiting.join_all().await;
-    server.signal(18).expect("goes on");
+    server.thaw().expect("goes on");
     client.put("k", "v").await.expect("others are served");
     let io = TcpStream::connect(server.endpoint()).await.expect("connects");
     let put = wire::frame(&pb::PutRequest { key: "n".into(), ..Default::default() }.encode_to_vec(), false);
