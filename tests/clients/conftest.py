@@ -25,6 +25,10 @@ WAIT_SECONDS = 120
 SCALE = int(os.environ.get("MECHI_TEST_SCALE", 0))
 # Repeats one run of a randomised test.
 CHOSEN_SEED = int(os.environ["MECHI_TEST_SEED"]) if "MECHI_TEST_SEED" in os.environ else None
+# For tests that need a stable leader. With the default timeout, a busy machine causes elections.
+NO_ELECTIONS = ["--heartbeat-interval=300", "--election-timeout=3000"]
+# A member without a quorum already logs "serving client traffic", and then serves only snapshots.
+READY = "ready to serve client requests"
 RESERVED: list[socket.socket] = []
 
 
@@ -174,8 +178,10 @@ def secured(tmp_path: Path) -> Iterator[Secured]:
     with running(tmp_path, *flags.split(), "--client-cert-auth", scheme="https") as port:
         member = Secured(port, f"{client}/members-ca.crt", f"{client}/client.crt", f"{client}/client.key")
         tls = [f"--endpoints=127.0.0.1:{port}", f"--cacert={member.ca}", f"--cert={member.cert}", f"--key={member.key}"]
+        limits = [f"--dial-timeout={WAIT_SECONDS}s", f"--command-timeout={WAIT_SECONDS}s"]
+        first = [PROGRAMS / "mechictl", *tls, *limits, "user", "add", "root:root"]
+        eventually("the feature level allows users", lambda: subprocess.run(first).returncode == 0)
         for line in [
-            "user add root:root",
             "user add guest --no-password",
             "user add app:secret",
             "role add app",
@@ -183,5 +189,5 @@ def secured(tmp_path: Path) -> Iterator[Secured]:
             "user grant-role app app",
             "auth enable",
         ]:
-            subprocess.run([PROGRAMS / "mechictl", *tls, *line.split()], check=True, capture_output=True)
+            subprocess.run([PROGRAMS / "mechictl", *tls, *limits, *line.split()], check=True, capture_output=True)
         yield member

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import kubernetes_schema
-from conftest import PROGRAMS, WAIT_SECONDS, Process, mechictl, post, reserve_port, start_member
+from conftest import NO_ELECTIONS, PROGRAMS, READY, WAIT_SECONDS, Process, mechictl, post, reserve_port, start_member
 
 NAMES = ["m1", "m2", "m3"]
 PODS = 450
@@ -53,10 +53,10 @@ class LivedIn:
                 --initial-advertise-peer-urls={self.peers[name]} --cert-file={own}/server.crt
                 --key-file={own}/server.key --backup-to={self.home}/backups --backup-interval=200ms"""
             flags += f" --trusted-ca-file={own}/clients-ca.crt --client-cert-auth" if checks_clients else ""
-            member = start_member(self.home, self.ports[name], *flags.split(), scheme="https")
+            member = start_member(self.home, self.ports[name], *flags.split(), *NO_ELECTIONS, scheme="https")
             self.members[name] = self.stack.enter_context(member)
         for name in names:
-            self.members[name].says("serving client traffic")
+            self.members[name].says(READY)
 
     def ctl(self, line: str, value: bytes = b"", at: str = "m1") -> str:
         return mechictl(self.ports[at], *self.root, *line.split(), value=value)

@@ -89,7 +89,8 @@ def test_a_certificate_without_a_common_name_is_no_user(tmp_path: Path) -> None:
     flags = "--cert-file=server.crt --key-file=server.key --trusted-ca-file=ca.crt --client-cert-auth"
     tls = {"verify": str(tmp_path / "ca.crt"), "cert": (tmp_path / "client.crt", tmp_path / "client.key")}
     with running(tmp_path, *flags.split(), scheme="https") as port:
-        post(port, "auth/user/add", '{"name":"root","password":"root"}', **tls).raise_for_status()
+        root = '{"name":"root","password":"root"}'
+        eventually("the feature level", lambda: post(port, "auth/user/add", root, **tls).ok)
         post(port, "auth/user/grant", '{"user":"root","role":"root"}', **tls).raise_for_status()
         post(port, "auth/enable", **tls).raise_for_status()
         # Patroni logs in when it gets this error.

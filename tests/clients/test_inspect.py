@@ -22,7 +22,9 @@ import kubernetes_schema
 from browser import Browser, chromium
 from conftest import (
     MECHI,
+    NO_ELECTIONS,
     PROGRAMS,
+    READY,
     WAIT_SECONDS,
     Process,
     eventually,
@@ -84,9 +86,9 @@ def three_members(home: Path) -> Iterator[list[tuple[int, Process]]]:
             port = reserve_port()
             flags = f"""--name={name} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --unsafe-no-fsync
                 --initial-cluster={",".join(map("=".join, peers.items()))}"""
-            members.append((port, stack.enter_context(start_member(home, port, *flags.split()))))
+            members.append((port, stack.enter_context(start_member(home, port, *flags.split(), *NO_ELECTIONS))))
         for _, member in members:
-            member.says("serving client traffic")
+            member.says(READY)
         yield members
 
 
@@ -256,7 +258,8 @@ def test_no_own_command_prints_a_name_that_turns_the_text_around(tmp_path: Path)
 
     with running(tmp_path) as port:
         mechictl(port, "put", "/a\u202eb/k", "v")
-        mechictl(port, "quota", "set", "/a\u202eb/", "--keys=9")
+        rule = line_for(port, "quota", "set", "/a\u202eb/", "--keys=9")
+        eventually("the feature level allows a rule", lambda: subprocess.run(rule).returncode == 0)
         check(port, "ls /,du,history --prefix /,undo --all --to 1 --dry-run,get --decode --prefix /,quota list")
     # Mechi refuses such a name.
     with running(tmp_path, "--name=a\u202eb", program=etcd_surface.ETCD / "etcd") as port:

@@ -8,7 +8,18 @@ from pathlib import Path
 
 import requests
 
-from conftest import MECHI, ORACLES, PROGRAMS, Secured, eventually, mechictl, reserve_port, running, start_member
+from conftest import (
+    MECHI,
+    NO_ELECTIONS,
+    ORACLES,
+    PROGRAMS,
+    Secured,
+    eventually,
+    mechictl,
+    reserve_port,
+    running,
+    start_member,
+)
 
 
 def attempt(port: int, line: str) -> tuple[int, str]:
@@ -111,7 +122,7 @@ def test_a_write_rate_counts_the_writes_through_all_members(tmp_path: Path) -> N
     with ExitStack() as stack:
         for port, url in peers.items():
             flags = [f"--name={port}", cluster, f"--listen-peer-urls={url}", f"--initial-advertise-peer-urls={url}"]
-            stack.enter_context(start_member(tmp_path, port, *flags))
+            stack.enter_context(start_member(tmp_path, port, *flags, *NO_ELECTIONS))
         first, *others = peers
         set_rule(first, "/hot/ --write-rate=100")
         mechictl(first, "put", "/hot/k", "v" * 100_000)

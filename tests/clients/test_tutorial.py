@@ -20,15 +20,22 @@ import yaml
 from conftest import ORACLES, PROGRAMS, TOP, WAIT_SECONDS, eventually
 
 GRAPHS_PER_PAGE = 10
+# With the defaults, a busy machine lets a command time out, or causes an election that interrupts it.
+PATIENT = {
+    "ETCDCTL_COMMAND_TIMEOUT": f"{WAIT_SECONDS}s",
+    "ETCD_HEARTBEAT_INTERVAL": "300",
+    "ETCD_ELECTION_TIMEOUT": "3000",
+}
 
 
 def test_the_commands_succeed_and_dashboard_and_alerts_see_the_cluster(tmp_path: Path) -> None:
     _install, *steps, stop = re.findall(r"```sh\n(.*?)```", (TOP / "docs/start/tutorial.md").read_text(), re.DOTALL)
     script = "\n".join(["ip link set lo up", *steps, f"'{sys.executable}' '{__file__}' $(jobs -p)", stop])
+    path = f"{PROGRAMS}:{ORACLES}/prometheus:{os.environ['PATH']}"
     output = subprocess.check_output(
         ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-ec", script],
         cwd=TOP,
-        env=os.environ | {"HOME": str(tmp_path), "PATH": f"{PROGRAMS}:{ORACLES}/prometheus:{os.environ['PATH']}"},
+        env=os.environ | PATIENT | {"HOME": str(tmp_path), "PATH": path},
         timeout=3 * WAIT_SECONDS,
         text=True,
     )

@@ -220,7 +220,9 @@ def test_a_flag_that_would_have_no_effect_is_refused(flags):
 @pytest.mark.parametrize("program", [MECHI, ORACLES / "etcd-3.7.4/etcd"], ids=["mechi", "etcd"])
 def test_up_on_a_store_with_users_compacts_it_and_keeps_a_foreign_kubeconfig(tmp_path, program):
     with running(tmp_path, program=program) as port:
-        for words in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"]:
+        first = [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{port}", f"--command-timeout={WAIT_SECONDS}s"]
+        eventually("the feature level", lambda: subprocess.run([*first, "user", "add", "root:secret"]).returncode == 0)
+        for words in ["role add root", "user grant-role root root", "auth enable"]:
             mechictl(port, *words.split())
         store, foreign = [f"--endpoints=127.0.0.1:{port}", "--user=root:secret"], tmp_path / "foreign"
         foreign.write_text("users: []\n")
