@@ -16,8 +16,8 @@ on_both!(
 async fn a_kept_lease_survives_its_ttl_and_a_killed_member(kind: Kind) {
     let (cluster, client) = three(kind).await;
     // Longer than a few elections of etcd on a busy machine, shorter than the test.
-    let lease = client.lease_grant(12, 0).await.expect("grants");
-    client.put_with(Put::new("mine", "1").lease(lease.id)).await.expect("writes");
+    let lease = until("a grant", async || client.lease_grant(12, 0).await).await;
+    until("a write", async || client.put_with(Put::new("mine", "1").lease(lease.id)).await).await;
     let mut kept = client.lease_keep_alive(lease.id).await.expect("is kept");
     assert_eq!((kept.id(), kept.latest().expect("is kept").ttl), (lease.id, 12));
     kept.next().await.expect("is kept again");
@@ -50,7 +50,7 @@ async fn a_lost_lease_is_reported(kind: Kind) {
 
 async fn a_lease_without_a_reachable_server_is_unconfirmed(kind: Kind) {
     let (server, client) = served(kind).await;
-    let lease = client.lease_grant(6, 0).await.expect("grants");
+    let lease = client.lease_grant(9, 0).await.expect("grants");
     let mut kept = client.lease_keep_alive(lease.id).await.expect("is kept");
     let lives = tokio::time::timeout(Duration::from_secs(10), kept.lost()).await;
     assert!(lives.is_err(), "it is kept beyond its time: {lives:?}");

@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use mechi_client::proto::mvccpb;
 use mechi_client::{Compare, Delete, Error, Get, Put, Txn, Watch, WatchOptions};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::fixtures::{client, client_of, revision, served, three};
 use mechi_harness::on_both;
 use mechi_harness::process::{Kind, Server};
@@ -158,7 +159,8 @@ fn revision_of(event: &mvccpb::Event) -> i64 {
 }
 
 async fn a_compaction_while_a_watch_is_down_is_reported(kind: Kind) {
-    let (cluster, _) = three(kind).await;
+    let cluster = Cluster::start(kind, 3, &NO_ELECTIONS).expect("starts");
+    cluster.leader().await.expect("a leader");
     // The watcher knows only the first member, so the watch is interrupted while that is down.
     let watcher = client_of(&cluster, &[0]).await;
     let mut watch = watcher.watch(WatchOptions::key("k")).await.expect("watches");
