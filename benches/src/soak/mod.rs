@@ -26,7 +26,7 @@ const CONNECTIONS: usize = 16;
 /// rate that cannot be sustained.
 const MAXIMUM: Duration = Duration::from_secs(60);
 
-/// How long a short soak goes on until each kind of background work has begun.
+/// How long a short soak goes on until it has two samples, and each kind of background work has begun.
 const OVERTIME_MAX: Duration = Duration::from_secs(60);
 
 /// The servers, the load and the duration.
@@ -151,8 +151,12 @@ pub fn run(programs: &Programs, plan: &Plan, mut each: impl FnMut(&Record) -> Re
         error: None,
     };
     let (begun, planned) = (Instant::now(), plan.settling + plan.time);
-    let goes_on = |elapsed| elapsed < planned || (background.has_idle_task() && elapsed < planned + OVERTIME_MAX);
-    while goes_on(begun.elapsed()) && record.error.is_none() {
+    let goes_on = |record: &Record| {
+        let lacks_evidence = record.samples.len() < 2 || background.has_idle_task();
+        let overtime = if lacks_evidence { OVERTIME_MAX } else { Duration::ZERO };
+        begun.elapsed() < planned + overtime
+    };
+    while goes_on(&record) && record.error.is_none() {
         let time = (Duration::ZERO, plan.interval);
         match open(&to, CONNECTIONS, rate, time, work.clone(), &|| servers.cpu()) {
             Ok(report) => {
