@@ -241,7 +241,8 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
 
     ensure!(
         !wal_tag::differ(disk, "", WAL).context(UNREADABLE_ADVICE)?,
-        "the WAL in {wal_dir} is not that of data directory {data_dir}, but of another member or cluster"
+        "the WAL in {wal_dir} is not that of data directory {data_dir}, but of another member or cluster, or from \
+         before a repair of this member"
     );
 
     if arguments.wal_dir.is_some() {

@@ -103,11 +103,12 @@ impl Bootstrap {
         } else {
             String::new()
         };
+        // A repair makes the boot number jump, so the number does not count the starts.
         anyhow!(
-            "data directory {} is older than what its cluster knows of member {member:x}: it has been started {} \
-             times, and the cluster knows of {} starts{entries}. It is a restored backup or a copy, and has forgotten \
-             votes and writes that the cluster relies on. If the member runs elsewhere with its newest data, leave \
-             this one stopped. {}",
+            "data directory {} is older than what its cluster knows of member {member:x}: its last start has the \
+             serial number {}, and the cluster knows of {}{entries}. It is a restored backup or a copy, and has \
+             forgotten votes and writes that the cluster relies on. If the member runs elsewhere with its newest data, \
+             leave this one stopped. {}",
             config.data_dir.display(),
             own.boot - 1,
             known.boot,

@@ -129,6 +129,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
             let targets = peers.iter().map(|member| (member, peer_probe::listed_urls(member)));
             let replies = peer_probe::survey(targets, self.config, self.tls.as_deref()).await;
 
+            let are_files_foreign = are_all_of_another_cluster(remains, cluster_id, &replies);
             let mut failures = Vec::new();
             for reply in replies {
                 let Some(info) = reply.info().filter(|info| info.has_leader).cloned() else {
@@ -144,13 +145,19 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
             // Even if no file or flag names a peer, a running peer would call this member within `INCOMING_PEER_WAIT`.
             // So wait that long before giving up.
             ensure!(!peers.is_empty() || began.elapsed() < INCOMING_PEER_WAIT, "it knows no other member");
-            ensure!(
-                began.elapsed() < patience,
-                "they have no healthy majority ({}). If they can have one, start them and then this member, which \
-                 repairs itself",
-                failures.join("; ")
+            if began.elapsed() < patience {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+
+            let failures = failures.join("; ");
+            if are_files_foreign {
+                bail!("this directory has files of another cluster than theirs ({failures})");
+            }
+            bail!(
+                "they have no healthy majority ({failures}). If they can have one, start them and then this member, \
+                 which repairs itself"
             );
-            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -192,10 +199,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         reply: &Reply,
         info: &ClusterInfo,
     ) -> Result<Request> {
-        ensure!(info.cluster_id == cluster_id, "it is of cluster {:x}, not of {cluster_id:x}", info.cluster_id);
-        // `founding` tells apart clusters that were created with the same id. It is 0 if unknown.
-        let may_be_same_founding = remains.founding == 0 || remains.founding == info.founding;
-        ensure!(may_be_same_founding, "its cluster was founded again, without this data");
+        check_same_cluster(remains, cluster_id, info)?;
 
         let listed_id = info.member_at(&self.config.advertise_peer_urls).await.map(|member| member.id);
         let stored_id = remains.identity.as_ref().map(|identity| identity.member_id);
@@ -322,4 +326,20 @@ fn free_spare_files(disk: &RealDisk) -> bool {
 
 fn url_texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
+}
+
+/// Fails unless the member that sent `info` is of the same cluster as the damaged files, which name `cluster_id`.
+fn check_same_cluster(remains: &Remains, cluster_id: u64, info: &ClusterInfo) -> Result<()> {
+    ensure!(info.cluster_id == cluster_id, "it is of cluster {:x}, not of {cluster_id:x}", info.cluster_id);
+
+    // `founding` tells apart clusters that were created with the same id. It is 0 if unknown.
+    let may_be_same_founding = remains.founding == 0 || remains.founding == info.founding;
+    ensure!(may_be_same_founding, "its cluster was founded again, without this data");
+    Ok(())
+}
+
+/// Whether a peer with a leader has responded, and no such peer is of the same cluster as the damaged files.
+fn are_all_of_another_cluster(remains: &Remains, cluster_id: u64, replies: &[Reply]) -> bool {
+    let infos: Vec<&ClusterInfo> = replies.iter().filter_map(Reply::info).filter(|info| info.has_leader).collect();
+    !infos.is_empty() && infos.iter().all(|info| check_same_cluster(remains, cluster_id, info).is_err())
 }

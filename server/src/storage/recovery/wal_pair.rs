@@ -200,8 +200,8 @@ impl Folders<'_> {
 
         let Self { data, wal, .. } = self;
         let what = format!(
-            "the WAL in {wal} is not that of data directory {data}, but of another member or cluster: put this \
-             member's own WAL back and start again"
+            "the WAL in {wal} is not that of data directory {data}, but of another member or cluster, or from before \
+             a repair of this member: put this member's newest WAL back and start again"
         );
         Err(refusal::doubtful(what, Some(self.member)))
     }

@@ -265,7 +265,7 @@ async fn the_wal_of_another_member_of_the_same_cluster_is_refused() {
     fs::rename(wal_dir(own), &aside).expect("moves");
     files::copy(&wal_dir(other), &wal_dir(own));
 
-    assert_refused(own, "put this member's own WAL back");
+    assert_refused(own, "put this member's newest WAL back");
     files::copy(&aside, &wal_dir(own));
     start_all(&cluster.members).expect("they serve");
 }

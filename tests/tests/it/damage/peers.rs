@@ -109,6 +109,25 @@ async fn without_a_healthy_majority_a_damaged_member_refuses_and_keeps_its_files
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn files_of_another_cluster_are_not_blamed_on_the_majority() {
+    let (cluster, _) = three(false).await;
+    cluster.stop(VICTIM).expect("stops");
+
+    // Its checkpoint must be newer than the victim's snapshots, since a repair believes the newest file.
+    let other = Server::mechi(&[]).started();
+    for _ in 0..50 {
+        put(&other, "key", b"the other's".to_vec()).await;
+    }
+    other.must_stop();
+    files::copy(&other.data_dir().join(STORE_DIR), &cluster.data_dir(VICTIM).join(STORE_DIR));
+    Harm::Delete.apply(&cluster.data_dir(VICTIM).join("member/identity"));
+
+    let reason = refusal(&cluster.members[VICTIM]);
+    assert!(reason.contains("has files of another cluster than theirs"), "{reason}");
+    assert!(!reason.contains("no healthy majority"), "{reason}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_wal_disk_that_is_not_mounted_or_is_another_members_is_not_taken_for_damage() {
     let (cluster, wal) = three(true).await;
     cluster.stop(VICTIM).expect("stops");
