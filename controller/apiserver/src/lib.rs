@@ -99,6 +99,7 @@ use faults::{Faults, Outage};
 use limits::{IDLE_MAX, REQUESTS_MAX, STREAMS_MAX, WATCHES_MAX};
 use mechi_model::kv::{Kv, LeaseId};
 use mechi_model::rules::defaults::PRIORITY_CLASSES;
+use mechi_model::rules::fixed::NAMESPACES;
 use mechi_model::rules::resources;
 use mechi_model::rules::status;
 use mechi_pki::{Roots, jwt};
@@ -294,7 +295,7 @@ impl ApiServer {
 
     /// Creates the objects that every cluster has, unless they exist.
     async fn ensure_builtin_objects(&self) -> anyhow::Result<()> {
-        for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
+        for name in NAMESPACES {
             self.ensure("namespaces", "", name, json!({})).await?;
         }
         for (name, value) in PRIORITY_CLASSES {

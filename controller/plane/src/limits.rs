@@ -94,8 +94,8 @@ pub(crate) const KILLS_MAX: usize = 1_000;
 /// Reports of events that wait for the recorder; further ones are dropped.
 pub(crate) const EVENT_REPORTS_MAX: usize = 1_000;
 
-/// Interval at which a start checks whether the simulated nodes have registered.
-pub(crate) const NODES_START_POLL: Duration = Duration::from_millis(2);
+/// Interval at which a start in memory checks whether its first objects exist.
+pub(crate) const START_POLL: Duration = Duration::from_millis(2);
 
 /// Interval at which the auditor checks the new revisions of the store in memory.
 pub(crate) const AUDIT_EVERY: Duration = Duration::from_millis(200);

@@ -13,3 +13,9 @@ pub const RELAY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 244, 0, 1), 
 
 /// The ClusterTrustBundle in which the API server publishes its CA.
 pub const CA_BUNDLE: &str = "kubernetes.io:kube-apiserver-serving:mechi";
+
+/// The ConfigMap that has a copy of that CA, in every namespace.
+pub const CA_CONFIG_MAP: &str = "kube-root-ca.crt";
+
+/// The namespaces that every cluster has.
+pub const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];

@@ -4,7 +4,7 @@ use super::flags::{Addresses, Nodes};
 use super::history::History;
 use super::roles::spawn_roles;
 use crate::election::Election;
-use crate::limits::{AUDIT_EVERY, KILLS_MAX, NODES_START_POLL};
+use crate::limits::{AUDIT_EVERY, KILLS_MAX, START_POLL};
 use crate::metrics::Metrics;
 use crate::nodes;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -12,6 +12,9 @@ use mechi_apiserver::faults::TESTED_USER;
 use mechi_apiserver::{ApiServer, Credentials, Options};
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::kv::Local;
+use mechi_model::rules::fixed::{CA_BUNDLE, CA_CONFIG_MAP, NAMESPACES};
+use mechi_model::rules::resources::{ACCOUNTS, CONFIG_MAPS, TRUST_BUNDLES};
+use mechi_reconcile::controllers::reconciler::Reconciler;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -31,7 +34,7 @@ pub(crate) struct Plane {
 }
 
 impl Plane {
-    /// Returns once the API answers and all nodes are ready.
+    /// Returns once the API answers, all nodes are ready, and the objects that every cluster has exist.
     pub(crate) async fn start(
         nodes: &Nodes,
         address: SocketAddr,
@@ -59,7 +62,7 @@ impl Plane {
         let metrics = Arc::new(Metrics::default());
         spawn_roles(&mut tasks, &kv, &nodes.selection, Election::default(), &metrics, &stop);
         tasks.spawn(nodes::run(kv.clone(), nodes.fleet(), None, Some(outages_rx), metrics, stop));
-        wait_for_nodes(&kv, nodes, &mut tasks).await?;
+        wait_for_objects(&kv, &first_objects(nodes), &mut tasks).await?;
 
         Ok(Self { api, address, credentials, history: History::new(kv.clone()), kv, tasks, _running: running })
     }
@@ -98,13 +101,67 @@ impl Plane {
     }
 }
 
-async fn wait_for_nodes(kv: &Local, nodes: &Nodes, tasks: &mut JoinSet<()>) -> Result<()> {
+/// The objects that the tasks of a new control plane create by themselves.
+///
+/// If a tested command began before they exist, its final objects would depend on the speed of the machine.
+fn first_objects(nodes: &Nodes) -> Vec<ObjectKey> {
+    let mut keys = vec![ObjectKey::of_resource(TRUST_BUNDLES, "", CA_BUNDLE)];
     for name in nodes.names() {
-        let key = ObjectKey::new(Kind::Node, "", &name).to_string();
+        keys.push(ObjectKey::new(Kind::Node, "", &name));
+    }
+
+    for namespace in NAMESPACES {
+        if nodes.selection.has(Reconciler::Namespace.name()) {
+            keys.push(ObjectKey::of_resource(ACCOUNTS, namespace, "default"));
+        }
+        if nodes.selection.has(Reconciler::RootCa.name()) {
+            keys.push(ObjectKey::of_resource(CONFIG_MAPS, namespace, CA_CONFIG_MAP));
+        }
+    }
+    keys
+}
+
+async fn wait_for_objects(kv: &Local, keys: &[ObjectKey], tasks: &mut JoinSet<()>) -> Result<()> {
+    for key in keys.iter().map(ObjectKey::to_string) {
         while kv.with(|store| store.get(key.as_bytes()).is_none()) {
             ensure!(tasks.try_join_next().is_none(), "a part of the control plane has ended during the start");
-            tokio::time::sleep(NODES_START_POLL).await;
+            tokio::time::sleep(START_POLL).await;
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        nodes: Nodes,
+    }
+
+    /// Starts a control plane without nodes, and tells which of `keys` it has at that moment.
+    async fn has_at_start(controllers: &str, keys: [&ObjectKey; 3]) -> [bool; 3] {
+        let flags = Flags::parse_from(["up", "--nodes=0", "--controllers", controllers]);
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        let plane = Plane::start(&flags.nodes, address, Addresses::default(), None, Options::default()).await;
+
+        let kv = plane.expect("it starts").kv;
+        keys.map(|key| kv.with(|store| store.get(key.to_string().as_bytes()).is_some()))
+    }
+
+    #[tokio::test]
+    async fn a_start_waits_for_the_objects_of_the_controllers_that_run() {
+        let bundle = ObjectKey::of_resource(TRUST_BUNDLES, "", CA_BUNDLE);
+        let account = ObjectKey::of_resource(ACCOUNTS, "kube-system", "default");
+        let ca_copy = ObjectKey::of_resource(CONFIG_MAPS, "kube-system", CA_CONFIG_MAP);
+        let keys = [&bundle, &account, &ca_copy];
+
+        assert_eq!(has_at_start("*", keys).await, [true, true, true]);
+        assert_eq!(has_at_start("-root-ca", keys).await, [true, true, false]);
+        assert_eq!(has_at_start("root-ca", keys).await, [true, false, true]);
+        assert_eq!(has_at_start("scheduler", keys).await, [true, false, false]);
+    }
 }

@@ -13,12 +13,10 @@ use mechi_model::cache::Cache;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::rules::fixed::CA_BUNDLE;
+use mechi_model::rules::fixed::{CA_BUNDLE, CA_CONFIG_MAP};
 use mechi_model::rules::resources::{CONFIG_MAPS, TRUST_BUNDLES};
 use mechi_model::writes;
 use serde_json::json;
-
-pub(super) const CONFIG_MAP_NAME: &str = "kube-root-ca.crt";
 
 /// Reconciles a namespace.
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -31,11 +29,11 @@ fn publish_ca(cache: &Cache, namespace_name: &str, now: Now) -> Option<Txn> {
     let bundle = cache.view_named(TRUST_BUNDLES, "", CA_BUNDLE)?;
     let data = json!({"ca.crt": bundle.text("spec.trustBundle")});
 
-    let key = ObjectKey::of_resource(CONFIG_MAPS, namespace_name, CONFIG_MAP_NAME);
+    let key = ObjectKey::of_resource(CONFIG_MAPS, namespace_name, CA_CONFIG_MAP);
     if let Some(existing) = cache.any(&key) {
         return writes::edit(&key, existing, |config_map| config_map.set("data", data));
     }
 
-    let config_map = json!({"metadata": {"name": CONFIG_MAP_NAME, "namespace": namespace_name}, "data": data});
+    let config_map = json!({"metadata": {"name": CA_CONFIG_MAP, "namespace": namespace_name}, "data": data});
     writes::create(cache, CONFIG_MAPS, config_map, &namespace.metadata.uid, now).ok()
 }

@@ -2,10 +2,11 @@
 
 use super::Triggers;
 use crate::controllers::reconciler::Reconciler;
-use crate::controllers::{disruption, endpoints, fields, job, root_ca, volumes};
+use crate::controllers::{disruption, endpoints, fields, job, volumes};
 use mechi_model::cache::{Any, AnyChange};
 use mechi_model::json::Json;
 use mechi_model::keys::{Kind, ObjectKey};
+use mechi_model::rules::fixed::CA_CONFIG_MAP;
 use mechi_model::rules::resources::{
     ACCOUNTS, BUDGETS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEFINITIONS, ENDPOINTS, JOBS, REVISIONS, SERVICES,
     STATEFUL_SETS, STORAGE_CLASSES, TRUST_BUNDLES, VOLUMES,
@@ -62,7 +63,7 @@ impl Triggers<'_> {
             ENDPOINTS => {
                 self.queue(Reconciler::Endpoints, &ObjectKey::of_resource(SERVICES, key.namespace(), key.name()));
             }
-            CONFIG_MAPS if key.name() == root_ca::CONFIG_MAP_NAME => {
+            CONFIG_MAPS if key.name() == CA_CONFIG_MAP => {
                 self.queue(Reconciler::RootCa, &ObjectKey::new(Kind::Namespace, "", key.namespace()));
             }
             TRUST_BUNDLES => {
