@@ -20,23 +20,20 @@ const ABOUT_THE_MACHINE: &str = "MechiSlow";
 /// The values of one member's series.
 type Sample = BTreeMap<String, f64>;
 
+/// The process and the metrics of each member, by its machine.
+type Samples = BTreeMap<usize, (Option<u32>, Sample)>;
+
 /// The state of the site before a procedure.
 pub(super) struct Before {
     /// The length of each machine's logs.
     logged: Vec<usize>,
-    /// The process and the metrics of each member.
-    samples: BTreeMap<usize, (Option<u32>, Sample)>,
-    /// What earlier slips and faults have set off.
-    firing: BTreeSet<String>,
+    samples: Samples,
 }
 
 impl Operator {
     pub(super) fn before(&self) -> Result<Before> {
         let logged = (0..self.site.machines.len()).map(|n| Ok(self.logs(n)?.len())).collect::<Result<_>>()?;
-        let sample = |n: usize| Ok((n, (self.site.machines[n].server.pid(), self.scrape(n)?)));
-        let samples = self.machines().into_iter().map(sample).collect::<Result<_>>()?;
-        let before = Before { logged, samples, firing: BTreeSet::new() };
-        Ok(Before { firing: self.firing(&before)?, ..before })
+        Ok(Before { logged, samples: self.scrape_all()? })
     }
 
     /// Checks the site after a procedure whose pages have `announced` these log lines and alerts.
@@ -61,14 +58,24 @@ impl Operator {
             let error = errors.find(|line| !announced.iter().any(|text| line.contains(text)));
             ensure!(error.is_none(), "O10: machine {n} has logged {}", error.unwrap_or_default());
         }
-        let is_quiet = || {
-            let is_news = |alert: &String| !before.firing.contains(alert) && !announced.contains(&alert.as_str());
-            let alerts: Vec<String> = self.firing(before)?.into_iter().filter(is_news).collect();
-            ensure!(alerts.is_empty(), "O11: these alerts fire: {alerts:?}");
-            Ok(())
-        };
+        let is_quiet = || self.check_alerts(before, announced);
         // A backup takes seconds to be proven.
         wait::blocking_within(MUST_MAX, is_quiet).or_else(|_| is_quiet())
+    }
+
+    /// Fails if an alert fires that was not announced, and did not fire before the procedure.
+    fn check_alerts(&self, before: &Before, announced: &[&str]) -> Result<()> {
+        let mut alerts = self.firing(&before.samples, &self.scrape_all()?)?;
+        alerts.retain(|alert| !announced.contains(&alert.as_str()));
+        if alerts.is_empty() {
+            return Ok(());
+        }
+
+        // Earlier slips and faults may have set them off.
+        let old_alerts = self.firing(&before.samples, &before.samples)?;
+        alerts.retain(|alert| !old_alerts.contains(alert));
+        ensure!(alerts.is_empty(), "O11: these alerts fire: {alerts:?}");
+        Ok(())
     }
 
     /// All that machine `n` has logged.
@@ -90,26 +97,23 @@ impl Operator {
         let parse = |(series, value): (&str, &str)| {
             Ok((series.to_owned(), value.parse::<f64>()? - if is_timestamp(series) { now } else { 0.0 }))
         };
-        lines.map(parse).collect()
+        // Prometheus adds `up` for a member that has answered.
+        lines.chain([("up", "1")]).map(parse).collect()
     }
 
-    /// The shipped alerts that fire if the members stay as they are now. `promtool` evaluates them.
-    fn firing(&self, before: &Before) -> Result<BTreeSet<String>> {
-        let (rules, mut input) = (std::fs::read_to_string(RULES)?, Vec::<Value>::new());
+    fn scrape_all(&self) -> Result<Samples> {
+        let mut samples = Samples::new();
         for n in self.machines() {
-            let earlier = before.samples.get(&n).filter(|(pid, _)| *pid == self.site.machines[n].server.pid());
-            for (series, value) in self.scrape(n)? {
-                let (name, labels) = series.trim_end_matches('}').split_once('{').unwrap_or((&series, ""));
-                let first = earlier.and_then(|(_, sample)| sample.get(&series)).filter(|_| name.ends_with("_total"));
-                let values = match first {
-                    Some(first) => format!("{first} {value}+0x{HELD_MINUTES}"),
-                    // A timestamp keeps its age.
-                    None => format!("{value}+{}x{HELD_MINUTES}", if is_timestamp(name) { 60 } else { 0 }),
-                };
-                let series = format!(r#"{name}{{job="mechi",instance="{n}",{labels}}}"#);
-                input.extend(rules.contains(name).then(|| json!({ "series": series, "values": values })));
-            }
+            samples.insert(n, (self.site.machines[n].server.pid(), self.scrape(n)?));
         }
+        Ok(samples)
+    }
+
+    /// The shipped alerts that fire if the members go from `earlier` to `later`, and stay so. `promtool` evaluates
+    /// them.
+    fn firing(&self, earlier: &Samples, later: &Samples) -> Result<BTreeSet<String>> {
+        let input = input_series(earlier, later)?;
+
         // The test expects no series, so that its failure lists them.
         let expr = format!(r#"count by (alertname) (count_over_time(ALERTS{{alertstate="firing"}}[{HELD_MINUTES}m]))"#);
         let query = json!({ "expr": expr, "eval_time": format!("{HELD_MINUTES}m"), "exp_samples": [] });
@@ -122,6 +126,35 @@ impl Operator {
         ensure!(ran.is_done || !names.is_empty(), "no verdict: promtool says {}", ran.said);
         Ok(names.into_iter().filter(|name| !name.starts_with(ABOUT_THE_MACHINE)).map(str::to_owned).collect())
     }
+}
+
+/// The series that the rules read, in the notation of `promtool`'s tests.
+fn input_series(earlier: &Samples, later: &Samples) -> Result<Vec<Value>> {
+    let rules = std::fs::read_to_string(RULES)?;
+
+    let mut input = Vec::new();
+    for (n, (pid, sample)) in later {
+        let same_process = earlier.get(n).filter(|(earlier_pid, _)| earlier_pid == pid);
+        for (series, value) in sample {
+            let (name, labels) = series.trim_end_matches('}').split_once('{').unwrap_or((series, ""));
+            // Most series count pairs of a method and a code that have not occurred. They add nothing to a rule's
+            // sums, but would take most of promtool's time.
+            let has_not_occurred = name == "grpc_server_handled_total" && *value == 0.0;
+            if has_not_occurred || !rules.contains(name) {
+                continue;
+            }
+
+            let first = same_process.and_then(|(_, sample)| sample.get(series)).filter(|_| name.ends_with("_total"));
+            let values = match first {
+                Some(first) => format!("{first} {value}+0x{HELD_MINUTES}"),
+                // A timestamp keeps its age.
+                None => format!("{value}+{}x{HELD_MINUTES}", if is_timestamp(name) { 60 } else { 0 }),
+            };
+            let series = format!(r#"{name}{{job="mechi",instance="{n}",{labels}}}"#);
+            input.push(json!({ "series": series, "values": values }));
+        }
+    }
+    Ok(input)
 }
 
 fn is_timestamp(series: &str) -> bool {
