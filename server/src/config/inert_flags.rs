@@ -3,6 +3,7 @@
 //! A unit file for etcd should work unchanged. So such a flag is accepted with a warning, unless it would be unsafe to
 //! ignore it.
 
+use super::data_dir::has_member;
 use super::flag_reader::FlagReader;
 use super::flags::Changed;
 use super::notice::Notice;
@@ -16,7 +17,7 @@ const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Refuses the flags that are unsafe to ignore, and names the harmless ones in one warning.
 pub(super) fn report(reader: &mut FlagReader<'_>) {
     let flags = reader.flags;
-    let has_data = flags.data_dir().join("member").exists();
+    let has_data = has_member(&flags.data_dir());
 
     let mut inert = Vec::new();
     for Changed { flag, typed_as, value } in flags.changed() {

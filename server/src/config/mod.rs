@@ -12,6 +12,7 @@
 pub mod addresses;
 mod auth;
 pub mod backup;
+pub mod data_dir;
 pub mod validate;
 pub mod env;
 pub mod file;

@@ -3,6 +3,7 @@
 //! The rules are those of etcd's `Validate` (`server/embed/config.go`), and Mechi's own for its flags. All errors are
 //! collected (see `flag_reader.rs`), in the order in which the flags are read here.
 
+use super::data_dir::has_member;
 use super::findings::Findings;
 use super::flag_reader::FlagReader;
 use super::flags::Flags;
@@ -50,7 +51,7 @@ fn read_all(reader: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
     let security = Security::read(reader, &data_dir, check_tls);
     let listen_peer_urls = security.peer_listeners(reader);
     let auto_join = auto_join(reader);
-    let may_have_users = joins || data_dir.join("member").exists();
+    let may_have_users = joins || has_member(&data_dir);
     let client_listeners = security.client_listeners(reader, may_have_users);
 
     let own_peer_urls = advertised_peer_urls(reader);

@@ -16,7 +16,7 @@
 //! unfinished fence, and repeats an unfinished installation.
 
 use super::decide::{Log, Standing};
-use crate::config::Config;
+use crate::config::{Config, data_dir};
 use crate::etcd_files::create;
 use crate::failpoint::failpoint;
 use crate::member::bootstrap::Bootstrap;
@@ -43,11 +43,11 @@ use std::path::{Path, PathBuf};
 
 /// The name of the folder to which etcd's files are moved. There is one in the data directory, and one in a separate
 /// `--wal-dir`.
-pub(super) const KEPT: &str = "etcd-backup";
+pub(super) const KEPT: &str = data_dir::ETCD_BACKUP_DIR;
 
 /// The folder of the states. It contains their chunks, a manifest and a list of records for each state, and the
 /// *preparation*: the records that were converted in advance.
-pub(super) const STATES: &str = "unfinished-takeover";
+pub(super) const STATES: &str = data_dir::UNFINISHED_TAKEOVER_DIR;
 
 /// The file in [`STATES`] that says which members had equal keys under etcd.
 pub(super) const EVIDENCE: &str = "evidence";

@@ -13,8 +13,10 @@ async fn a_member_that_is_killed_at_each_step_goes_on_and_etcd_starts_only_befor
     let mut site = Site::new(etcd_3_7("etcd"), 3, &["--wal-dir={home}/wal"]).found().await;
     site.members[0].swap(&program());
     site.put(1, "k", "only on two").await;
+    // Only a member that has run before may have this variable, and it has no `member/` at some of the steps.
+    let discovery = ("ETCD_DISCOVERY".to_owned(), "http://127.0.0.1:1/unused".to_owned());
     for name in SITES.iter().filter(|name| name.starts_with("takeover_")) {
-        site.members[1].env = vec![("FAILPOINTS".into(), format!("{name}=panic"))];
+        site.members[1].env = vec![discovery.clone(), ("FAILPOINTS".into(), format!("{name}=panic"))];
         site.members[1].swap(&program());
         assert!(!site.members[1].ends_with(name).success(), "{name}");
         site.run_etcd(1);
@@ -23,7 +25,7 @@ async fn a_member_that_is_killed_at_each_step_goes_on_and_etcd_starts_only_befor
             _ => drop(site.members[1].fails_with("proxy")),
         }
     }
-    site.members[1].env.clear();
+    site.members[1].env = vec![discovery];
     site.members[1..].iter_mut().for_each(|member| member.swap(&program()));
     for place in 0..3 {
         assert_eq!(site.value(place, "k").await.as_deref(), Some("after a return"));
