@@ -417,7 +417,15 @@ fn an_unreachable_file_does_not_count_as_synced() {
     kill(opened);
 
     let check = || unsynced::Unsynced::check(&disk, "boot-1");
-    let error = while_unreachable(&disk.resolve(founders::PATH), check).unwrap_err();
-    assert_eq!(error.to_string(), "stat member/founders");
+    let (log, blob) = ("member/store-v3/00000099/db", "member/store-v3/00000099/blobs/1");
+    fs::create_dir_all(disk.resolve(blob).parent().unwrap()).unwrap();
+    for path in [log, blob] {
+        fs::write(disk.resolve(path), "records").unwrap();
+    }
+
+    for path in [founders::PATH, log, blob] {
+        let error = while_unreachable(&disk.resolve(path), check).unwrap_err();
+        assert_eq!(error.to_string(), format!("stat {path}"));
+    }
     assert_eq!(check().unwrap(), unsynced::Unsynced::InThisBoot);
 }

@@ -6,9 +6,11 @@
 
 use super::refusal::Damaged;
 use crate::storage::disk::RealDisk;
-use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
 use anyhow::{Context, Result};
+use mechi_core::disk::own_files::Folder;
 use mechi_core::disk::{self, Disk, join};
+use std::fs::Metadata;
 use std::io::ErrorKind;
 
 /// This file holds the id of the boot in which the directory was last written without syncs.
@@ -52,9 +54,11 @@ impl Unsynced {
                  machine may lose acknowledged writes and the whole directory; use it for tests only"
             );
         } else if unsynced != Self::No {
+            sync_tree(disk, STORE_DIR, Folder::Database)?;
             for dir in [WAL_DIR, SNAP_DIR, MEMBER_DIR] {
                 sync_files(disk, dir)?;
             }
+            disk.sync_dir("").context("sync the data directory")?;
         }
         Ok(unsynced)
     }
@@ -80,18 +84,36 @@ impl Unsynced {
     }
 }
 
+/// Syncs a folder of this kind if it exists, and the subfolders that Mechi makes in it.
+fn sync_tree(disk: &RealDisk, dir: &str, kind: Folder) -> Result<()> {
+    if !stat(disk, dir)?.is_some_and(|found| found.is_dir()) {
+        return Ok(());
+    }
+
+    for name in disk.list(dir)? {
+        if let Some(subfolder) = kind.subfolder(&name) {
+            sync_tree(disk, &join(dir, &name), subfolder)?;
+        }
+    }
+    sync_files(disk, dir)
+}
+
 /// Syncs each file in a folder, and then the folder itself.
 fn sync_files(disk: &RealDisk, dir: &str) -> Result<()> {
     for name in disk.list(dir)? {
         let path = join(dir, &name);
-        let is_file = match disk.resolve(&path).metadata() {
-            Err(error) if error.kind() == ErrorKind::NotFound => false,
-            found => found.with_context(|| format!("stat {path}"))?.is_file(),
-        };
-        if is_file {
+        if stat(disk, &path)?.is_some_and(|found| found.is_file()) {
             disk.sync_path(&disk.resolve(&path)).with_context(|| format!("sync {path}"))?;
         }
     }
 
     disk.sync_dir(dir).with_context(|| format!("sync {dir}"))
+}
+
+/// The metadata of `path`; `None` if it does not exist.
+fn stat(disk: &RealDisk, path: &str) -> Result<Option<Metadata>> {
+    match disk.resolve(path).metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        found => found.map(Some).with_context(|| format!("stat {path}")),
+    }
 }
