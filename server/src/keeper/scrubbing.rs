@@ -15,7 +15,7 @@ use crate::pipeline::wal_stage::{Retired, Survey};
 use crate::storage::damage::is_evidence;
 use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
 use crate::storage::recovery::small_files::SmallFile;
-use crate::storage::recovery::{Audit, identity};
+use crate::storage::recovery::{Audit, identity, replace};
 use crate::storage::store::Database;
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::keeper::{Host, Pause};
@@ -217,7 +217,11 @@ impl Worker {
             Step::Generation { id, first_frame } => return self.scrub_generation(id, first_frame),
             Step::End => {
                 self.scrubber.has_finished_pass = true;
-                self.hooks.metrics.mechi.scrub_passes_total.inc();
+
+                let metrics = &self.hooks.metrics.mechi;
+                // The operator ends the alert of a repair by deleting the damaged files.
+                metrics.repaired_from_peers_timestamp_seconds.set(replace::last_repair_time(&self.hooks.disk));
+                metrics.scrub_passes_total.inc();
             }
         }
         Ok(0)

@@ -67,7 +67,10 @@ async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with
     cluster.wait_until_equal().await.expect("the hashes are equal");
     assert_eq!(cluster.status(VICTIM).await.expect("responds").header.expect("has one").member_id, id);
     assert!(!named(&wal.join("damaged"), ".wal").is_empty() && member.join("damaged/identity").exists());
-    assert!(metric(&cluster.members[VICTIM], "mechi_repaired_from_peers_timestamp_seconds") > 0);
+    let repair_time = || metric(&cluster.members[VICTIM], "mechi_repaired_from_peers_timestamp_seconds");
+    assert!(repair_time() > 0);
+    fs::remove_dir_all(member.join("damaged")).expect("removes");
+    until("the alert ends without a restart", async || repair_time() == 0).await;
     // It votes again.
     cluster.stop(0).expect("stops");
     cluster.wait_for_leader(&[1, VICTIM]).await.expect("two of three are a quorum");
