@@ -91,11 +91,11 @@ impl Candidate {
         self.client.get_with(Get::key(self.key.clone())).await
     }
 
-    /// Deletes the candidate's key, unless it was created anew meanwhile.
-    pub(crate) async fn leave(&self) -> Result<(), Error> {
+    /// Deletes the candidate's key, unless it was created anew meanwhile. Returns whether the key has lasted until now.
+    pub(crate) async fn leave(&self) -> Result<bool, Error> {
         let is_own = Compare::create_revision(self.key.clone()).equal(self.create_revision);
-        self.client.txn(Txn::new().when(is_own).and_then(Delete::key(self.key.clone()))).await?;
-        Ok(())
+        let response = self.client.txn(Txn::new().when(is_own).and_then(Delete::key(self.key.clone()))).await?;
+        Ok(response.succeeded)
     }
 }
 

@@ -27,6 +27,17 @@ fn the_command_of_each_next_winner_gets_a_higher_revision() {
     assert_eq!(server.mechictl("lock e -- printenv ETCD_LOCK_REV").ok(), "4\n");
 }
 
+#[test]
+fn a_command_that_has_outlived_its_lock_or_leadership_is_no_success() {
+    let server = Server::mechi(&[]).started();
+    let endpoints = format!("--endpoints={} --command-timeout=60s", server.endpoint());
+    let loses_key = format!("-- {} {endpoints} del --prefix e/", oracle::mechictl().display());
+
+    for holder in ["lock e", "elect e me"] {
+        server.mechictl(&format!("{holder} {loses_key}")).fails_with("another holder may have run");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_negative_lease_id_is_accepted_as_it_is_listed() {
     let (server, client) = fixtures::served(Kind::Mechi).await;

@@ -1,6 +1,6 @@
 //! `elect`: takes part in an election until it is interrupted or its program ends, or observes the leader.
 
-use super::lock::{SESSION_TTL, execute, hold, interrupted, leave, wait_for_turn};
+use super::lock::{SESSION_TTL, execute_and_leave, hold, interrupted, wait_for_turn};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
@@ -43,9 +43,7 @@ async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line:
     wait_for_turn(session, &mut candidate, &mut interruption, SESSION_EXPIRED).await?;
 
     if !command_line.is_empty() {
-        let outcome = execute(&candidate, "ELECT", command_line).await;
-        leave(session, &candidate).await?;
-        return outcome;
+        return execute_and_leave(session, &candidate, "ELECT", command_line).await;
     }
 
     let own = session.ask_or_exit(candidate.read()).await?;

@@ -32,9 +32,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     wait_for_turn(&session, &mut candidate, &mut interruption, "mutex: session is expired").await?;
 
     if !command_line.is_empty() {
-        let outcome = execute(&candidate, "LOCK", command_line).await;
-        leave(&session, &candidate).await?;
-        return outcome;
+        return execute_and_leave(&session, &candidate, "LOCK", command_line).await;
     }
 
     let own = session.ask_or_exit(candidate.read()).await?;
@@ -79,8 +77,27 @@ pub(super) async fn hold(
     }
 }
 
-pub(super) async fn leave(session: &Session, candidate: &Candidate) -> Result<(), Exit> {
-    candidate.leave().await.map_err(|error| failed(session, &error))
+async fn leave(session: &Session, candidate: &Candidate) -> Result<(), Exit> {
+    candidate.leave().await.map(drop).map_err(|error| failed(session, &error))
+}
+
+/// Runs a program, and then releases the lock or the leadership. Fails if that was lost before the program ended.
+pub(super) async fn execute_and_leave(
+    session: &Session,
+    candidate: &Candidate,
+    kind: &str,
+    words: &[Vec<u8>],
+) -> Result<(), Exit> {
+    let outcome = execute(candidate, kind, words).await;
+    let has_lasted = candidate.leave().await.map_err(|error| failed(session, &error))?;
+    outcome?;
+
+    if !has_lasted {
+        let message = "the command has succeeded, but its key expired or was deleted meanwhile, so another holder may \
+                       have run at the same time";
+        return Err(Exit::new(ERROR, message));
+    }
+    Ok(())
 }
 
 fn failed(session: &Session, error: &Error) -> Exit {
@@ -103,7 +120,7 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
 
 /// Runs a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the lock
 /// or the leadership, which the program can use as a fencing token.
-pub(super) async fn execute(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
+async fn execute(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);
 
