@@ -1,4 +1,4 @@
-//! The apply stage: it applies committed entries to the state, and is the only writer of that state.
+//! The apply stage: it applies committed entries to the state.
 //!
 //! The core decides what each entry does. This stage does the work around the core, for one batch of entries at a time:
 //!

@@ -281,7 +281,7 @@ impl WalThread {
         match self.wal.close_clean(applied) {
             Ok(()) => Ok(()),
             Err(wal::Error::Full(error)) => {
-                // Without the record, the next start rebuilds the store. That is slower, and equally safe.
+                // Without the record, the next start recovers as after a crash. That is slower, and equally safe.
                 tracing::warn!(%error, "no disk space to record the clean shutdown");
                 Ok(())
             }
