@@ -71,6 +71,12 @@ fn a_run_with_much_downtime_still_gets_enough_successful_operations() {
     assert_eq!(run(4067, Keep::Nothing).failure, None);
 }
 
+/// This seed's membership changes keep crashing one of two voters, long after its planned faults.
+#[test]
+fn a_run_with_many_crashes_in_membership_changes_gets_time_for_its_operations() {
+    assert_eq!(run(1_799_030_510_635_273, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -25,6 +25,10 @@ const OK_PERCENT_MIN: u64 = 60;
 /// The time limit of the load phase, in election timeouts per planned fault.
 const ELECTION_TIMEOUTS_PER_FAULT_MAX: u64 = 8;
 
+/// The time that a crash during a membership change adds to that limit, in election timeouts: up to two of downtime,
+/// and two for an election. These crashes are not planned, and go on after the planned faults.
+const ELECTION_TIMEOUTS_PER_CRASH_MAX: u64 = 4;
+
 /// The load may last this many times longer on small disks, where members slow writes down on purpose.
 const SMALL_DISK_SLOWDOWN_MAX: u64 = 3;
 
@@ -61,10 +65,13 @@ pub(crate) fn run(world: &mut World) -> Checked {
 fn run_load(world: &mut World) -> Checked {
     let election_timeout = world.options.election_us();
     let slowdown = if world.options.disk_size_factors.is_empty() { 1 } else { SMALL_DISK_SLOWDOWN_MAX };
-    let deadline = world.options.faults * election_timeout * ELECTION_TIMEOUTS_PER_FAULT_MAX * slowdown;
+    let planned_timeouts = world.options.faults * ELECTION_TIMEOUTS_PER_FAULT_MAX * slowdown;
 
     while needs_more_load(world) && !world.plan.is_over(world.now) {
         world.run_for(election_timeout)?;
+
+        let crash_timeouts = world.crashes_in_changes * ELECTION_TIMEOUTS_PER_CRASH_MAX;
+        let deadline = (planned_timeouts + crash_timeouts) * election_timeout;
         if world.now > deadline {
             return Err(format!("V4: the work is not done after {} ms", deadline / 1_000));
         }

@@ -68,6 +68,8 @@ pub(crate) struct World {
     pub(crate) faults: FaultSchedule,
     /// Whether to crash the next process that is about to apply a membership change.
     crashes_on_next_change: bool,
+    /// The number of such crashes so far.
+    pub(crate) crashes_in_changes: u64,
 
     pub(crate) workload: Workload,
     /// The history of all clients, in the order of the operations' numbers.
@@ -140,6 +142,7 @@ impl World {
             repairs: BTreeMap::new(),
             faults: FaultSchedule::new(&options, plan, derive_rng(seed, "faults")),
             crashes_on_next_change: false,
+            crashes_in_changes: 0,
             workload: Workload::new(&options, workload_rng),
             operations: Vec::new(),
             watchers,

@@ -94,6 +94,7 @@ impl World {
 
         let exit = if self.rngs.operator.chance(50) { Exit::KILL } else { Exit::POWER_CUT };
         self.stop(member, exit)?;
+        self.crashes_in_changes += 1;
 
         let downtime = self.rngs.operator.below(self.options.election_us() * 2);
         self.schedule_start(downtime, member);
