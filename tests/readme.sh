@@ -47,11 +47,12 @@ $1
 kill -INT \$!" || { cat "$home/cluster.log" >&2 && return 1; }
 }
 
-printed=$(with_cluster 'eval "$(grep -E "^(export|mechictl) " cluster.log)"')
-[ "$printed" = $'OK\ngreeting\nhello' ]
-
+# A newcomer pastes the quickstart's suggestion, and then tries the README's example on the same cluster.
+suggestion='(eval "$(grep -E "^(export|mechictl) " cluster.log)") >suggestion.log'
 session=$(blocks console)
-printed=$(with_cluster "$(sed -n 's/^\$ //p' <<<"$session")")
+printed=$(with_cluster "$suggestion
+$(sed -n 's/^\$ //p' <<<"$session")")
+[ "$(grep -c http:// "$home/suggestion.log")" = 3 ]
 diff <(grep -v '^\$ ' <<<"$session") - <<<"$printed"
 
 path=$home/target/release:$path

@@ -52,8 +52,8 @@ fn start_cluster(folder: &Path) -> Error {
     println!("Once the members below serve, paste these lines into another terminal:");
     println!();
     println!("export PATH='{quoted_folder}':\"$PATH\"");
-    println!("mechictl put greeting hello");
-    println!("mechictl get greeting");
+    // It writes nothing, since the README's example counts on the revisions of an empty store.
+    println!("mechictl member list");
     println!();
 
     let mechi = folder.join("mechi");
