@@ -57,6 +57,12 @@ fn a_run_whose_main_fault_has_no_effect_still_gets_enough_effective_faults() {
     assert_eq!(run(290, Keep::Nothing).failure, None);
 }
 
+/// This seed enables no fault but the ambush.
+#[test]
+fn a_run_of_ambushes_still_gets_enough_effective_faults() {
+    assert_eq!(run(109_559_740_181_226, Keep::Nothing).failure, None);
+}
+
 /// Membership changes leave these seeds so few voters that most faults are skipped to keep a quorum.
 #[test]
 fn a_run_that_skips_most_faults_still_gets_enough_effective_faults() {

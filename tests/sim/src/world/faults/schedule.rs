@@ -119,15 +119,17 @@ impl FaultSchedule {
     ///
     /// Some runs enable kinds that cannot affect them, such as a full disk under frequent snapshots. After
     /// [`RANDOM_KINDS_MAX`] faults, we therefore choose the kind that was effective most often, so that the run still
-    /// gets enough effective faults.
+    /// gets enough effective faults. If there is none, we choose a kill.
     fn draw_kind(&mut self) -> FaultKind {
         let random = *self.rng.pick(&self.weighted_kinds);
         if self.next_number() <= RANDOM_KINDS_MAX {
             return random;
         }
 
-        let most_effective = self.effective_counts.iter().max_by_key(|(_, count)| **count);
-        most_effective.map_or(random, |(kind, _)| *kind)
+        // An ambush takes effect too rarely, since it needs a lease to expire meanwhile.
+        let reliable = self.effective_counts.iter().filter(|(kind, _)| !matches!(kind, FaultKind::Ambush));
+        let most_effective = reliable.max_by_key(|(_, count)| **count);
+        most_effective.map_or(FaultKind::Kill, |(kind, _)| *kind)
     }
 
     fn next_number(&self) -> u64 {
