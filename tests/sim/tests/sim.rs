@@ -83,6 +83,12 @@ fn a_run_with_many_crashes_in_membership_changes_gets_time_for_its_operations() 
     assert_eq!(run(1_799_030_510_635_273, Keep::Nothing).failure, None);
 }
 
+/// In this seed, puts that have timed out on full disks are applied after the delete, and fill the disks again.
+#[test]
+fn a_run_with_puts_after_the_delete_recovers_with_a_second_delete() {
+    assert_eq!(run(108_120_402_447_854, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

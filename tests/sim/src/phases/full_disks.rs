@@ -3,6 +3,9 @@
 //! The cluster must refuse new data before its disks are completely full, still serve reads, and accept a delete and a
 //! compaction. Every member must then accept puts again, without further intervention. This must work even if another
 //! program has taken the remaining space on all disks, or if a member was killed.
+//!
+//! A put that has timed out may still be applied after the delete, and fill the disks again. Only then must the
+//! operator delete a second time.
 
 use super::staging::wait_for_outcome;
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
@@ -39,8 +42,12 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
     }
 
     delete_and_compact(world)?;
-    for member in world.member_ids() {
-        retry_until_ok(world, Some(member), |op| put(op, b"again".to_vec()))?;
+    if let Err(violation) = put_through_each_member(world) {
+        if !has_late_put(world)? {
+            return Err(violation);
+        }
+        delete_and_compact(world)?;
+        put_through_each_member(world)?;
     }
 
     for node in world.nodes.values() {
@@ -85,7 +92,24 @@ fn delete_and_compact(world: &mut World) -> Checked {
     retry_until_ok(world, None, read)?;
     let revision = world.workload.revision;
     let compact = |_| ClientRequest::Write(Request::Compaction(pb::CompactionRequest { revision, physical: false }));
-    retry_until_ok(world, None, compact)
+    retry_until_ok(world, None, compact)?;
+    Ok(())
+}
+
+fn put_through_each_member(world: &mut World) -> Checked {
+    for member in world.member_ids() {
+        retry_until_ok(world, Some(member), |op| put(op, b"again".to_vec()))?;
+    }
+    Ok(())
+}
+
+/// Whether one of the puts that filled the disks was applied after the delete.
+fn has_late_put(world: &mut World) -> Checked<bool> {
+    let list = pb::RangeRequest { key: "f".into(), range_end: "g".into(), ..Default::default() };
+    let outcome = retry_until_ok(world, None, |_| ClientRequest::Range(list.clone()))?;
+
+    let Outcome::Read { result: Ok(listed), .. } = outcome else { unreachable!("a list has ended with {outcome:?}") };
+    Ok(listed.kvs.iter().any(|kv| kv.value.len() == VALUE_BYTES))
 }
 
 /// Builds a put whose key is unique to the operation `op`.
@@ -95,7 +119,11 @@ fn put(op: u64, value: Vec<u8>) -> ClientRequest {
 }
 
 /// Repeats a request until it succeeds. It is sent to `member`, or to the current leader if `member` is `None`.
-fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl Fn(u64) -> ClientRequest) -> Checked {
+fn retry_until_ok(
+    world: &mut World,
+    member: Option<u64>,
+    request_for_op: impl Fn(u64) -> ClientRequest,
+) -> Checked<Outcome> {
     let election_timeout = world.options.election_us();
     let deadline = world.now + DEADLINE_ELECTION_TIMEOUTS * election_timeout;
 
@@ -107,7 +135,7 @@ fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl F
 
         let has_compacted_earlier = matches!(outcome, Outcome::Answer { result: Err(Error::Compacted), .. });
         if outcome.is_ok() || has_compacted_earlier {
-            return Ok(());
+            return Ok(outcome);
         }
         if world.now > deadline {
             return Err(format!("V10: on full disks, {member} answers {request:?} with {outcome:?}"));
