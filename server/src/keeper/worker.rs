@@ -204,6 +204,9 @@ impl Worker {
         if std::mem::take(&mut *self.backpressure.peer_needs_snapshot.lock()) {
             self.keeper.want_snapshot(&self.hooks);
         }
+        if self.hooks.pins.take_lack_of_room() {
+            self.keeper.fetch_lacked_room();
+        }
         for id in self.hooks.database.store.take_damaged() {
             let error = Fatal::EngineLost(format!("a block of generation {id} is damaged"));
             self.keeper.plan_merge_repair(&self.hooks, id, error);

@@ -75,7 +75,7 @@ pub(super) enum FetchError {
     /// The fetch failed. Complete files stay.
     #[error("{0}")]
     Failed(String),
-    /// The disk is full: the fetched files are removed.
+    /// The disk is full: the fetch removes its files, and the keeper those of earlier fetches.
     #[error("{0}")]
     Full(String),
     /// A sync failed: the process ends. A later sync, even in the next process, may succeed without having written the
@@ -180,6 +180,7 @@ async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) 
             tracing::warn!(from = member.label, index, term, why = %error, "failed to receive a snapshot");
             if let FetchError::Full(_) = error {
                 fetch.remove_files().await;
+                shared.config.pins.fetch_lacked_room();
             }
             Err(error)
         }

@@ -3,7 +3,7 @@
 //!
 //! A file is pinned for one of three reasons:
 //! - It was offered to a peer. The peer may vanish, so this pin expires unless the peer keeps requesting files.
-//! - This member is fetching it. This pin lasts until the member fetches another snapshot.
+//! - This member is fetching it. This pin lasts until the member fetches another snapshot, or lacks the room.
 //! - A local reader, such as a backup, holds it. This pin lasts until its [`Held`] is dropped.
 
 use crate::limits::{PEER_PINS_MAX, PEER_SNAPSHOT_SILENCE};
@@ -29,6 +29,8 @@ struct State {
     offered: Vec<Offered>,
     /// The files of the snapshot that this member fetches or is about to install.
     fetching: BTreeSet<String>,
+    /// A fetch has lacked room, and the keeper has not learned of it yet.
+    has_lacked_room: bool,
     /// The files of [`Held`] snapshots.
     held: Vec<BTreeSet<String>>,
 }
@@ -94,6 +96,18 @@ impl Pins {
     pub(crate) fn fetch_manifest(&self, name: &str) {
         // The files of an earlier fetch stay pinned, because the new snapshot may share chunks with it.
         self.state.lock().fetching.insert(name.to_owned());
+    }
+
+    /// Unpins all fetched files, because a fetch lacks room. Those of an earlier fetch may be what takes it.
+    pub(crate) fn fetch_lacked_room(&self) {
+        let mut state = self.state.lock();
+        state.fetching.clear();
+        state.has_lacked_room = true;
+    }
+
+    /// Whether a fetch has lacked room since the last call.
+    pub(crate) fn take_lack_of_room(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_lacked_room)
     }
 }
 

@@ -159,6 +159,7 @@ impl<D: Disk> Keeper<D> {
         let mut has_more = self.step_flush(host, &usage)?;
         self.finish_repairs(host, &usage)?;
         self.remove_older_if_scarce(host, &usage)?;
+        self.remove_leftovers(host)?;
         has_more |= self.step_snapshot(host, &usage)?;
 
         // Free the space of compacted revisions.

@@ -81,12 +81,34 @@ impl<D: Disk> Keeper<D> {
         // before trimming it, or may have installed a peer's snapshot.
         let may_have_older_log = !self.snapshots.is_empty() && self.snapshotting.older_log_bytes.is_none();
         let has_older_files = self.has_older_snapshot() || may_have_older_log;
-        let are_files_needed = self.snapshotting.is_building() || self.repairs.needs_snapshot();
 
-        if usage.is_space_scarce() && has_older_files && !are_files_needed {
+        if usage.is_space_scarce() && has_older_files && !self.may_need_unlisted_files() {
             self.remove_older(host)?;
         }
         Ok(())
+    }
+
+    /// Notes that a peer's snapshot has not fit on the disk. The files of interrupted fetches may be what takes its
+    /// room, so the next step removes them.
+    ///
+    /// This cannot wait for the member's own next snapshot: a member that has fallen behind takes none.
+    pub fn fetch_lacked_room(&mut self) {
+        self.snapshotting.may_have_leftovers = true;
+    }
+
+    /// Does the removal that [`Self::fetch_lacked_room`] has planned, unless a snapshot or a repair may use the files.
+    pub(super) fn remove_leftovers(&mut self, host: &impl Host) -> Result<(), Fatal> {
+        if !self.snapshotting.may_have_leftovers || self.may_need_unlisted_files() {
+            return Ok(());
+        }
+
+        self.snapshotting.may_have_leftovers = false;
+        self.collect_garbage(host)
+    }
+
+    /// Whether a snapshot in progress or a pending repair may need files that no kept snapshot lists.
+    fn may_need_unlisted_files(&self) -> bool {
+        self.snapshotting.is_building() || self.repairs.needs_snapshot()
     }
 
     pub(super) fn has_older_snapshot(&self) -> bool {

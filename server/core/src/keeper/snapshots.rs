@@ -38,6 +38,8 @@ pub(super) struct Snapshotting<D> {
     pub(super) failure: Option<Failure>,
     /// The size of the WAL between the two kept snapshots; `None` if they were taken before the last restart.
     pub(super) older_log_bytes: Option<u64>,
+    /// A fetch has lacked room, and the files that no snapshot uses were not removed since.
+    pub(super) may_have_leftovers: bool,
     pub(super) pause: Pause,
 }
 
@@ -63,6 +65,7 @@ impl<D: Disk> Snapshotting<D> {
             expected_bytes: 0,
             failure: None,
             older_log_bytes: None,
+            may_have_leftovers: false,
             pause: Pause::default(),
         }
     }

@@ -310,6 +310,26 @@ fn a_snapshot_for_a_peer_loses_its_compacted_revisions_without_a_further_entry()
 }
 
 #[test]
+fn the_chunks_of_an_interrupted_fetch_stay_until_a_fetch_lacks_room() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.put();
+    keeper.want_snapshot(&member);
+    member.run_seconds(&mut keeper, 3);
+    let disk = keeper.files.disk.clone();
+    let own_files = disk.list("snap").unwrap();
+
+    let mut fetched = keeper.snapshots()[0].chunks[0];
+    fetched.crc ^= 1;
+    crate::disk::write_atomic(&disk, &format!("snap/{}", fetched.name()), b"of a peer").unwrap();
+    member.run_seconds(&mut keeper, 30);
+    assert_eq!(disk.list("snap").unwrap().len(), own_files.len() + 1, "the fetch may resume");
+
+    keeper.fetch_lacked_room();
+    member.step(&mut keeper);
+    assert_eq!(disk.list("snap").unwrap(), own_files);
+}
+
+#[test]
 fn an_unread_large_value_leaves_memory_once_it_is_flushed_and_dispatched() {
     let (member, mut keeper) = start(AMPLE_BYTES);
     let cold_keys = || member.state.borrow().mvcc.cold_keys();

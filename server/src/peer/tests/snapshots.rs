@@ -251,6 +251,21 @@ fn a_full_disk_refuses_a_snapshot_and_keeps_no_part_of_it() {
 }
 
 #[test]
+fn a_fetch_without_room_leaves_the_files_of_earlier_fetches_to_the_keeper() {
+    let ends = cluster(2, |config| config.reserve_bytes = u64::MAX);
+    let (a, b) = (&ends[0], &ends[1]);
+    let manifest = snapshot(a.dir.path(), 10, 2, &[1, 2]);
+    b.pins.fetch(&snapshot(a.dir.path(), 9, 2, &[1]));
+
+    offer(a, b, &manifest);
+    assert_eq!(a.next(), Heard::Sent(b.id, false));
+
+    assert!(!b.pins.is_pinned(&manifest.chunks[0].name()));
+    assert!(b.pins.take_lack_of_room());
+    assert!(!b.pins.take_lack_of_room());
+}
+
+#[test]
 fn a_snapshot_that_does_not_fit_is_fetched_once_in_each_pause_and_another_one_at_once() {
     let ends = cluster(2, |config| config.reserve_bytes = u64::MAX);
     let (a, b) = (&ends[0], &ends[1]);

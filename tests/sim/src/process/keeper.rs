@@ -110,6 +110,11 @@ impl Process {
         })
     }
 
+    /// Tells the keeper that a peer's snapshot has not fit on the disk.
+    pub(crate) fn fetch_lacked_room(&mut self) {
+        self.keeper.fetch_lacked_room();
+    }
+
     /// Finds a snapshot from which another member can be repaired, and returns its index. It must include the entry at
     /// `barrier`. If there is no such snapshot yet, asks the keeper for one and returns `None`.
     pub(crate) fn snapshot_for_repair(&mut self, barrier: Index) -> Checked<Option<Index>> {

@@ -63,22 +63,23 @@ impl World {
         Ok(())
     }
 
-    fn fetch_next_file(&self, member: u64, fetch: &mut Fetch) -> Checked<Progress> {
+    fn fetch_next_file(&mut self, member: u64, fetch: &mut Fetch) -> Checked<Progress> {
         if !self.can_fetch_from(member, fetch.source) {
             return Ok(Progress::Failed);
         }
 
         let source = self.nodes[&fetch.source.member].expect_process();
         let machine = &self.nodes[&member].machine;
-        if !fetch.make_room(source, machine) {
-            return Ok(Progress::Failed);
+        if fetch.make_room(source, machine) {
+            match fetch.copy_next_file(source, &machine.disk) {
+                Err(error) if disk::is_full(&error) => {}
+                result => return result.map_err(io_context("fetch a snapshot")),
+            }
         }
 
-        match fetch.copy_next_file(source, &machine.disk) {
-            // A full disk only cancels the transfer. The keeper later removes the fetched files as garbage.
-            Err(error) if disk::is_full(&error) => Ok(Progress::Failed),
-            result => result.map_err(io_context("fetch a snapshot")),
-        }
+        // A full disk only cancels the transfer. The keeper removes the fetched files.
+        self.node_mut(member).expect_process_mut().fetch_lacked_room();
+        Ok(Progress::Failed)
     }
 
     /// Reopens a member on the snapshot that it has fetched. A third of the time, the old process is killed instead of
