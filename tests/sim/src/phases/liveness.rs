@@ -10,7 +10,7 @@
 //! | W13 | Every watcher reaches the newest revision. |
 
 use super::staging::wait_for_outcome;
-use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
+use crate::clients::operation::{ClientRequest, Operation, Outcome, PROBE_CLIENT};
 use crate::process::Process;
 use crate::tested_core::membership::Step;
 use crate::tested_core::outcome::Error;
@@ -57,22 +57,35 @@ pub(super) fn wait_for_pending_requests(world: &mut World) -> Checked {
     world.run_for(world.probe_timeout() + world.options.election_us())
 }
 
-/// V2: every member serves a write. A quota error counts as served, since that write has also gone through the log.
+/// V2: every member serves a write.
+///
+/// Even a healthy network reorders messages, and a leader with little room for entries then sends a snapshot. A member
+/// gives up its open requests when it installs one, so it gets a second write.
 pub(super) fn check_every_member_serves(world: &mut World) -> Checked {
     let mut puts = Vec::new();
     for member in world.member_ids() {
-        puts.push(world.issue_probe_put(member));
+        puts.push((world.issue_probe_put(member), member, world.nodes[&member].life));
     }
     wait_for_pending_requests(world)?;
 
-    for op in puts {
+    for (mut op, member, life) in puts {
+        let has_installed = world.nodes[&member].life != life;
+        if has_installed && !is_served(world.operation(op)) {
+            op = world.issue_probe_put(member);
+            wait_for_pending_requests(world)?;
+        }
+
         let put = world.operation(op);
-        let is_over_quota = matches!(put.outcome, Some(Outcome::Answer { result: Err(Error::QuotaExceeded(_)), .. }));
-        if !put.is_ok() && !is_over_quota {
-            return Err(format!("V2: {} does not serve after healing: {:?}", put.member, put.outcome));
+        if !is_served(put) {
+            return Err(format!("V2: {member} does not serve after healing: {:?}", put.outcome));
         }
     }
     Ok(())
+}
+
+/// A quota error counts as served, since that write has also gone through the log.
+fn is_served(put: &Operation) -> bool {
+    put.is_ok() || matches!(put.outcome, Some(Outcome::Answer { result: Err(Error::QuotaExceeded(_)), .. }))
 }
 
 /// V3: several membership changes in a row succeed.

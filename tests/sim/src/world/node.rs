@@ -17,7 +17,7 @@ pub(crate) struct Node {
     pub(crate) process: Option<Process>,
     /// A counter that grows with each start and each end of a process. Events carry it, so that the events of an
     /// earlier process can be ignored.
-    pub(super) life: u64,
+    pub(crate) life: u64,
     pub(super) scheduled: ScheduledSteps,
     pub(super) has_keeper_stepped: bool,
     /// The snapshot that the process is fetching.
