@@ -4,6 +4,7 @@
 //! with a tombstone. Most keys have a single version, and most reads want the newest. So a [`KeyEntry`] holds the
 //! newest version inline, and allocates a list only for older versions.
 
+use super::recent_first;
 use super::tree_leaf::Entry;
 use super::{Change, Item, Totals};
 use crate::checksum::digest;
@@ -182,7 +183,7 @@ impl KeyEntry {
     /// The version before the one at `revision`.
     pub(super) fn before_mut(&mut self, revision: Revision) -> Option<&mut Version> {
         let older = self.older.as_deref_mut()?;
-        let count_before = older.partition_point(|version| version.revision() < revision);
+        let count_before = recent_first::partition_point(older, |version| version.revision() < revision);
         older.get_mut(count_before.checked_sub(1)?)
     }
 
@@ -210,7 +211,7 @@ impl KeyEntry {
         }
 
         let older = self.older.as_deref()?;
-        let count_up_to = older.partition_point(|version| version.main <= revision);
+        let count_up_to = recent_first::partition_point(older, |version| version.main <= revision);
         older.get(count_up_to.checked_sub(1)?)
     }
 

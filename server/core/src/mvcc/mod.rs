@@ -22,6 +22,7 @@
 mod cache;
 mod compact;
 mod hash;
+mod recent_first;
 mod key_index;
 mod revision_log;
 mod read;

@@ -14,7 +14,7 @@
 //! - Revisions ascend, and the total of garbage never falls.
 //! - No chunk is empty.
 
-use super::Change;
+use super::{Change, recent_first};
 use crate::types::Revision;
 use crate::types::record::Record;
 use std::collections::VecDeque;
@@ -190,11 +190,7 @@ impl Log {
 
     /// Finds the place of the first row at or after `revision`.
     fn seek(&self, revision: Revision) -> Position {
-        // Most callers want recent changes, which are in the last chunk.
-        let chunks_begun = match self.chunks.back() {
-            Some(last) if last.base <= revision => self.chunks.len(),
-            _ => self.chunks.partition_point(|chunk| chunk.base <= revision),
-        };
+        let chunks_begun = recent_first::partition_point(&self.chunks, |chunk| chunk.base <= revision);
 
         let chunk = chunks_begun.saturating_sub(1);
         let row = self.chunks.get(chunk).map_or(0, |chunk| chunk.rows_before(revision));
