@@ -10,7 +10,7 @@
 //! Keys carry no timestamps, so a queue ages in *rounds*. A round counts the keys in the queue, waits for the queue's
 //! minimum age, and then visits that many keys from the front. Each visited key has thus been queued for at least the
 //! minimum age. Written values have no minimum age, so that a burst of writes leaves no peak of memory. Their round
-//! waits only until they are flushed, and watchers have received them.
+//! begins whenever more of them are flushed, and watchers have received them.
 
 use super::pacing::{Pause, SliceSize};
 use super::usage::Usage;
@@ -43,7 +43,7 @@ pub(super) struct Caching {
 #[derive(Clone, Copy, Default)]
 struct Round {
     began: Duration,
-    /// The newest revision at that moment. Values written later are not evicted in this round.
+    /// Values above this revision are not evicted in this round.
     revision: i64,
     keys_left: usize,
 }
@@ -178,15 +178,10 @@ impl Caching {
         let round = self.rounds[queue as usize];
         let now = host.now();
         if round.keys_left == 0 {
-            let mvcc = &host.state().mvcc;
-            let keys_left = mvcc.queued(queue);
-            self.rounds[queue as usize] = Round { began: now, revision: mvcc.revision(), keys_left };
+            self.begin_round(host, queue, now);
             return false;
         }
         if now < round.began + age {
-            return false;
-        }
-        if queue == Queue::Written && round.revision > evictable_through(host) {
             return false;
         }
 
@@ -195,6 +190,19 @@ impl Caching {
         self.run_slice(host, |mvcc| mvcc.age(queue, key_count, round.revision, keeps_read_values));
         self.rounds[queue as usize].keys_left -= key_count;
         true
+    }
+
+    /// Begins the queue's next round, unless it could evict nothing.
+    fn begin_round(&mut self, host: &impl Host, queue: Queue, now: Duration) {
+        let round = &mut self.rounds[queue as usize];
+        let newest = host.state().mvcc.revision();
+        let revision = if queue == Queue::Written { evictable_through(host) } else { newest };
+
+        // The last round has left only values above its revision, and those must still stay.
+        let must_all_stay = revision == round.revision && revision < newest;
+        if !must_all_stay {
+            *round = Round { began: now, revision, keys_left: host.state().mvcc.queued(queue) };
+        }
     }
 
     /// Runs `slice` under the state's write lock. Its duration determines the size of the next slice, and the pause

@@ -330,6 +330,17 @@ fn the_chunks_of_an_interrupted_fetch_stay_until_a_fetch_lacks_room() {
 }
 
 #[test]
+fn a_flushed_value_does_not_wait_for_the_values_that_were_written_after_it() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.dispatched.set(2);
+    member.apply(|mvcc| mvcc.write().put(b"dispatched", &[7; 2_000], 0));
+    member.apply(|mvcc| mvcc.write().put(b"not dispatched", &[7; 2_000], 0));
+
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!(member.state.borrow().mvcc.cold_keys(), 1);
+}
+
+#[test]
 fn an_unread_large_value_leaves_memory_once_it_is_flushed_and_dispatched() {
     let (member, mut keeper) = start(AMPLE_BYTES);
     let cold_keys = || member.state.borrow().mvcc.cold_keys();
