@@ -335,7 +335,7 @@ pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 // sled's caches.
 
 /// Bytes of blocks that sled's caches may always hold.
-pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
+pub const STORE_CACHE_BYTES_MIN: u64 = 4 << 20;
 
 /// Above [`STORE_CACHE_BYTES_MIN`], the fullest cache is emptied once in this time; that takes 9 ms.
 pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);

@@ -277,7 +277,7 @@ impl<D: Disk> Builder<D> {
         if self.pending.is_empty() {
             return Ok(());
         }
-        let (chunk, bytes) = chunk::encode_with(&self.pending, || self.disk.give_way());
+        let (chunk, bytes) = chunk::encode_with(std::mem::take(&mut self.pending), || self.disk.give_way());
         self.clear_pending();
 
         let path = join(&self.dir, &chunk.name());

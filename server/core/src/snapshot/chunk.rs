@@ -105,11 +105,11 @@ impl Chunk {
 ///
 /// If there is no record.
 pub fn encode(entries: &[Entry]) -> (Chunk, Vec<u8>) {
-    encode_with(entries, || {})
+    encode_with(entries.to_vec(), || {})
 }
 
-/// Like [`encode`], and calls `give_way` often.
-pub(super) fn encode_with(entries: &[Entry], give_way: impl Fn()) -> (Chunk, Vec<u8>) {
+/// Like [`encode`], and calls `give_way` often. It frees each record once it has copied it.
+pub(super) fn encode_with(entries: Vec<Entry>, give_way: impl Fn()) -> (Chunk, Vec<u8>) {
     assert!(!entries.is_empty(), "a chunk holds at least one record");
     let first = entries[0].revision;
     let last = entries[entries.len() - 1].revision;
@@ -125,7 +125,7 @@ pub(super) fn encode_with(entries: &[Entry], give_way: impl Fn()) -> (Chunk, Vec
     for entry in entries {
         give_way();
         tally.add(entry.summary());
-        encode_entry(first, entry, stamps, &mut file);
+        encode_entry(first, &entry, stamps, &mut file);
     }
 
     let raw_bytes = file.len() - HEADER_BYTES;
@@ -136,7 +136,7 @@ pub(super) fn encode_with(entries: &[Entry], give_way: impl Fn()) -> (Chunk, Vec
     file[FORMAT_AT] = if has_stamps { FORMAT_STAMPS } else { FORMAT };
     file[COMPRESSION_AT] = compression;
     file[ENVELOPE_AT] = UNENCRYPTED;
-    put(&mut file, RECORD_COUNT_AT, &(entries.len() as u32).to_le_bytes());
+    put(&mut file, RECORD_COUNT_AT, &(tally.records as u32).to_le_bytes());
     put(&mut file, RAW_BYTES_AT, &(raw_bytes as u32).to_le_bytes());
     put(&mut file, PAYLOAD_BYTES_AT, &(payload_bytes as u64).to_le_bytes());
 
