@@ -43,6 +43,11 @@ mod system {
         let _ = fadvise(file, 0, None, Advice::Random);
     }
 
+    /// Begins to read a part of a file into the page cache, without waiting for it. Errors are ignored.
+    pub fn read_ahead(file: &File, offset: u64, bytes: NonZeroU64) {
+        let _ = fadvise(file, offset, Some(bytes), Advice::WillNeed);
+    }
+
     /// The id of this boot of the machine.
     pub fn boot_id() -> Option<String> {
         Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
@@ -155,10 +160,12 @@ mod system {
 
     const PARENT_POLL: Duration = Duration::from_millis(200);
 
-    // macOS has no posix_fadvise. These two functions only save memory or time, so they may do nothing.
+    // macOS has no posix_fadvise. These three functions only save memory or time, so they may do nothing.
     pub fn uncache(_: &File, _: Option<NonZeroU64>) {}
 
     pub fn disable_readahead(_: &File) {}
+
+    pub fn read_ahead(_: &File, _: u64, _: NonZeroU64) {}
 
     pub fn boot_id() -> Option<String> {
         sysctl("kern.bootsessionuuid")

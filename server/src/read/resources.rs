@@ -137,8 +137,12 @@ impl Reads {
 
     /// Loads records from the store, and caches them.
     fn load(&self, mut lacking: BTreeSet<Revision>) -> Result<BTreeMap<Revision, Record>, Fatal> {
+        let mut loaded = BTreeMap::new();
         let is_list = lacking.len() > 1;
-        let mut loaded = if is_list { self.load_with_neighbours(&mut lacking)? } else { BTreeMap::new() };
+        if is_list {
+            self.values.read_ahead(&Vec::from_iter(lacking.iter().copied()));
+            loaded = self.load_with_neighbours(&mut lacking)?;
+        }
 
         let lacking = Vec::from_iter(lacking);
         let records = self.values.load_all(&lacking)?;

@@ -302,6 +302,17 @@ impl<S: Store> Values for Stored<'_, S> {
         Ok(revisions.iter().map(|revision| found.get(revision).cloned()).collect())
     }
 
+    fn read_ahead(&self, revisions: &[Revision]) {
+        let Self(catalog, store) = *self;
+
+        let mut frames = BTreeSet::new();
+        for Location { generation, frame, .. } in revisions.iter().filter_map(|revision| catalog.locate(*revision)) {
+            if frames.insert((generation.id(), frame.blocks.start)) {
+                store.read_ahead(generation.id(), frame.blocks.clone());
+            }
+        }
+    }
+
     fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
         let Self(catalog, store) = *self;
         let Some(Location { generation, frame, .. }) = catalog.locate(revision) else { return Ok(Vec::new()) };

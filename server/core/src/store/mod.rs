@@ -42,6 +42,9 @@ pub trait Store {
     /// Returns the blocks, concatenated; `None` if one is missing or unreadable.
     fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal>;
 
+    /// Announces a read of these blocks, so that the disk can fetch them meanwhile. This is only a hint.
+    fn read_ahead(&self, _generation: u64, _blocks: Range<u32>) {}
+
     /// Passes the buffered blocks of a generation to the operating system, without an fsync.
     fn flush(&self, _generation: u64) -> Result<(), Fatal> {
         Ok(())
@@ -73,6 +76,10 @@ pub trait Values {
     fn neighbours(&self, _revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
         Ok(Vec::new())
     }
+
+    /// Announces that the records at `revisions` will be loaded, so that the disk can fetch them all at once. This is
+    /// only a hint.
+    fn read_ahead(&self, _revisions: &[Revision]) {}
 
     /// Like [`Values::find_all`], for records that must exist. Fails with [`Fatal::EngineLost`] if any is missing.
     fn load_all(&self, revisions: &[Revision]) -> Result<Vec<Record>, Fatal> {

@@ -316,6 +316,13 @@ impl Store for SledStore {
         Ok(Some(bytes))
     }
 
+    fn read_ahead(&self, id: u64, blocks: Range<u32>) {
+        // The hint does not call sled, and so needs no worker. It is skipped while the generation is opened or sealed.
+        if let Some(sled) = self.generations.get_or_insert(id).sled.try_read().as_deref().and_then(Option::as_ref) {
+            sled.read_ahead(blocks);
+        }
+    }
+
     fn flush(&self, id: u64) -> Result<(), Fatal> {
         self.run_on(id, Sled::flush).map_err(|error| self.fail("write", id, error))
     }

@@ -47,6 +47,12 @@ impl Values for Database {
         Ok(records)
     }
 
+    fn read_ahead(&self, revisions: &[Revision]) {
+        for batch in revisions.chunks(STORE_LOAD_RECORDS) {
+            Stored(&self.catalog.read(), &self.store).read_ahead(batch);
+        }
+    }
+
     fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
         Stored(&self.catalog.read(), &self.store).neighbours(revision)
     }

@@ -6,9 +6,11 @@
 //! instead.
 
 use crate::limits::SLED_MESSAGE_BYTES_MAX;
+use crate::platform;
 use mechi_core::disk::own_files;
 use sled::{DiskPtr, IVec, Serialize};
 use std::fs::{self, File};
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -129,6 +131,14 @@ impl Extents {
         block.truncate(block_start + block_bytes);
         block.drain(..block_start);
         Some(block)
+    }
+
+    /// Asks the operating system to fetch a leaf's message, if its place is known.
+    pub(super) fn read_ahead(&self, leaf: u32) {
+        let Some(extent) = self.leaves.get(leaf as usize) else { return };
+        if let Some(bytes) = NonZeroU64::new(extent.bytes.into()) {
+            platform::read_ahead(&self.log, extent.offset, bytes);
+        }
     }
 
     /// Where the message with a leaf's block begins.

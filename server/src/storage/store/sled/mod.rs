@@ -172,6 +172,14 @@ impl Sled {
         Ok(Blocks { bytes, cached_bytes: 0 })
     }
 
+    /// Asks the operating system to fetch these blocks, if the generation is sealed.
+    pub(super) fn read_ahead(&self, blocks: Range<u32>) {
+        let Some(extents) = &self.shared.extents else { return };
+        for leaf in blocks.map(leaf_of_block) {
+            extents.read_ahead(leaf);
+        }
+    }
+
     fn read_leaf_by_offset(&self, leaf: u32) -> Option<Vec<u8>> {
         self.shared.extents.as_ref()?.read(leaf)
     }
