@@ -12,8 +12,8 @@ pub const UNFINISHED_TAKEOVER_DIR: &str = "unfinished-takeover";
 /// makes the checks stricter.
 pub(super) fn has_member(data_dir: &Path) -> bool {
     // A takeover has no `member/` from the move of etcd's folder until the installation of its own.
-    let is_taken_over = data_dir.join(ETCD_BACKUP_DIR).join("member").exists();
+    let has_moved_etcd = data_dir.join(ETCD_BACKUP_DIR).join("member").exists();
     let is_unfinished = data_dir.join(UNFINISHED_TAKEOVER_DIR).exists();
 
-    data_dir.join("member").exists() || (is_taken_over && is_unfinished)
+    data_dir.join("member").exists() || (has_moved_etcd && is_unfinished)
 }
