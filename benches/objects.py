@@ -338,7 +338,8 @@ def sizes(api: Api) -> dict[str, float]:
 
 def check(api: Api, load: Path, real: dict[str, float]) -> None:
     pods = DEPLOYMENTS * REPLICAS
-    subprocess.run([load, f"--endpoints={api.store}", "--work=objects", f"--keys={pods}"], check=True)
+    flags = [f"--endpoints={api.store}", "--work=objects", f"--keys={pods}", "--allow-other-keys"]
+    subprocess.run([load, *flags], check=True)
     wait_for_pods(api, "fieldSelector=status.phase=Running", pods)
     paths = ["api/v1/pods", "api/v1/events", "apis/apps/v1/replicasets", "apis/apps/v1/deployments", "api/v1/nodes"]
     paths.append("apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases")

@@ -1,9 +1,10 @@
 //! The machine, the date and the commit of a measurement.
 
+use std::env::temp_dir;
 use std::fs;
 use std::process::Command;
 
-/// Processor, cores, memory and kernel.
+/// Processor, cores, memory, kernel, and the file system of the servers' data.
 pub fn describe() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let line = |text: &str, name: &str| -> String {
@@ -14,7 +15,15 @@ pub fn describe() -> String {
     let kib: u64 = line(&read("/proc/meminfo"), "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0);
     let kernel = read("/proc/sys/kernel/osrelease");
     let model = line(&read("/proc/cpuinfo"), "model name");
-    format!("{cores} cores of {model}, {} GiB, Linux {}", kib >> 20, kernel.trim())
+    format!("{cores} cores of {model}, {} GiB, Linux {}, data on {}", kib >> 20, kernel.trim(), file_system())
+}
+
+/// The type of the file system of the temporary folder, in which the servers keep their data.
+pub fn file_system() -> String {
+    output_of(
+        "findmnt",
+        &["--first-only", "--noheadings", "--output=FSTYPE", "--target", &temp_dir().to_string_lossy()],
+    )
 }
 
 /// The current date and time in UTC.

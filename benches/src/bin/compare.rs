@@ -13,7 +13,7 @@ use mechi_benches::results::{BASELINE, Results, Run, median, server};
 use mechi_benches::scenario::{LONG, SCENARIOS, Scale, Scenario, Setting};
 use mechi_benches::servers::Programs;
 use mechi_benches::steal::{STEAL_PERCENT_MAX, repeat_until_undisturbed};
-use mechi_benches::{chart, process, table};
+use mechi_benches::{chart, machine, process, table};
 use mechi_harness::arguments;
 use mechi_harness::process::Kind;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ struct Options {
         hide_possible_values = true
     )]
     only: Vec<String>,
-    /// Pods of the scenario objects
+    /// Pods of the scenario objects, at most 200000
     #[arg(long, value_name = "N", default_value_t = Scale::FULL.pods)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=PODS_MAX))]
     pods: u64,
@@ -103,6 +103,12 @@ fn contenders(options: &Options, programs: &Programs, baseline: Option<Programs>
 
 fn main() -> Result<()> {
     let options = mechi_text::arguments::parse::<Options>();
+    if is_selected(&options.only, "objects") {
+        let file_system = machine::file_system();
+        let is_in_memory = ["tmpfs", "ramfs"].contains(&file_system.as_str());
+        ensure!(!is_in_memory, "objects needs a cold page cache, but TMPDIR is on {file_system}: set it to a disk");
+    }
+
     let programs = options.programs.find()?;
     let baseline = options.baseline.clone().map(|path| Programs::find(programs.etcd.clone(), path)).transpose()?;
     let scenarios: Vec<&Scenario> =

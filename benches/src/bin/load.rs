@@ -3,17 +3,20 @@
 //! Without `--rate` it runs a closed loop. With `--rate` it runs an open loop, whose latencies count from the time at
 //! which an operation was due. With `--pids` it also prints the CPU time of those processes per operation.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 use mechi_benches::arguments::{keys, rate, shape};
 use mechi_benches::load::drive::{Extent, Shape, closed, open};
 use mechi_benches::load::lease::keep_alives;
-use mechi_benches::load::limits::{IN_FLIGHT_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MIN};
+use mechi_benches::load::limits::{IN_FLIGHT_MAX, PODS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MIN};
+use mechi_benches::load::pool::on_this_thread;
 use mechi_benches::load::report::Report;
 use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
 use mechi_benches::{objects, process, table};
 use mechi_harness::arguments::time;
+use mechi_harness::client::Client;
+use mechi_proto::etcdserverpb as pb;
 use std::time::Duration;
 
 #[global_allocator]
@@ -59,6 +62,9 @@ struct Options {
     /// The servers' processes, to print their CPU time per operation
     #[arg(long, value_name = "PID,...", value_delimiter = ',')]
     pids: Vec<u32>,
+    /// Write objects although the store has keys. Its compactions discard the history of those, too
+    #[arg(long)]
+    allow_other_keys: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -77,12 +83,14 @@ enum Kind {
     Sget,
     /// Renewals of one lease on each stream, at the first endpoint and in a closed loop
     Lease,
-    /// kube-apiserver's writes and compactions for --keys pods; only for an empty store
+    /// kube-apiserver's writes and compactions for --keys pods, at the first endpoint; the store must be empty
     Objects,
 }
 
 fn main() -> Result<()> {
     let options = mechi_text::arguments::parse::<Options>();
+    check_pids(&options)?;
+
     let (keys, value_bytes) = (options.keys, options.value_bytes);
     let report = match options.work {
         Kind::Put => run(&options, Puts::new(Keys::New(0), value_bytes))?,
@@ -97,13 +105,15 @@ fn main() -> Result<()> {
             let streams = (options.shape.connections, options.shape.streams);
             keep_alives(&options.endpoints[0], streams, (WARM, options.seconds), &|| cpu(&options))?
         }
-        Kind::Objects => objects::populate(&options.endpoints[0], keys, &|| cpu(&options), || Ok(()))?.0,
+        Kind::Objects => write_objects(&options)?,
         Kind::Get | Kind::Sget => {
             let fill = Puts::new(Keys::New(0), value_bytes);
             closed(&options.endpoints, Shape::MANY, Extent::Count(keys), fill, &|| Duration::ZERO).context("fill")?;
             run(&options, Gets::new(Keys::Random(keys), matches!(options.work, Kind::Sget)))?
         }
     };
+
+    check_pids(&options)?;
     println!(
         "{} {}/s; p50 {} p99 {} p99.9 {} max {} ms; load {} µs{}; load average {:?}",
         options.work.to_possible_value().expect("none is hidden").get_name(),
@@ -120,6 +130,38 @@ fn main() -> Result<()> {
         },
         process::load_average(),
     );
+    Ok(())
+}
+
+fn write_objects(options: &Options) -> Result<Report> {
+    let unset = Options::parse_from(["load"]);
+    let settings = |options: &Options| (options.value_bytes, options.shape, options.seconds, options.rate);
+    ensure!(settings(options) == settings(&unset), "objects take no --value-bytes, --shape, --seconds or --rate");
+    ensure!(options.keys <= PODS_MAX, "--keys is {}, and objects allow at most {PODS_MAX} pods", options.keys);
+
+    let endpoint = &options.endpoints[0];
+    if !options.allow_other_keys {
+        let keys = count_keys(endpoint).with_context(|| format!("count the keys at {endpoint}"))?;
+        ensure!(keys == 0, "{endpoint} has {keys} keys, and this load would discard their history: use an empty store");
+    }
+
+    let (report, _) = objects::populate(endpoint, options.keys, &|| cpu(options), || Ok(()))?;
+    Ok(report)
+}
+
+fn count_keys(endpoint: &str) -> Result<i64> {
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, ..Default::default() };
+    on_this_thread(async {
+        let mut client = Client::connect(endpoint).await?;
+        Ok(client.kv.range(all).await?.into_inner().count)
+    })
+}
+
+/// Fails unless all of `--pids` run, since [`cpu`] counts no time for a missing process.
+fn check_pids(options: &Options) -> Result<()> {
+    for pid in &options.pids {
+        process::cpu(*pid).context("--pids")?;
+    }
     Ok(())
 }
 

@@ -7,11 +7,12 @@ mod control;
 use mechi_benches::metrics::{METRICS, find};
 use mechi_benches::results::{Results, Run};
 use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
-use mechi_benches::servers::Programs;
+use mechi_benches::servers::{Programs, Servers};
 use mechi_benches::soak::{self, Plan};
 use mechi_benches::{chart, table};
 use mechi_harness::oracle;
 use mechi_harness::process::Kind;
+use std::process::Command;
 use std::time::Duration;
 
 fn programs() -> Programs {
@@ -85,6 +86,40 @@ fn bench_failovers_of_etcd_3_7_leave_equal_members() {
 }
 
 #[test]
+fn bench_load_refuses_objects_for_a_store_with_keys_and_figures_that_it_cannot_measure() {
+    let servers = Servers::start(&programs(), Kind::Mechi, 1, &[]).unwrap();
+    let load = |flags: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_load"));
+        let output = command.arg("--endpoints").args(servers.leader()).args(flags.split(' ')).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8(output.stderr).unwrap()) }
+    };
+    load("--work put-one --seconds 0.1").unwrap();
+
+    let refusals = [
+        ("--work objects --keys 1", "has 1 keys"),
+        ("--work objects --keys 1 --rate 5", "objects take no"),
+        ("--work objects --keys 200001", "at most 200000 pods"),
+        ("--pids 4294967295", "process 4294967295"),
+    ];
+    for (flags, reason) in refusals {
+        let error = load(flags).unwrap_err();
+        assert!(error.contains(reason), "{flags}: {error}");
+    }
+    load("--work objects --keys 1 --allow-other-keys").unwrap();
+}
+
+#[test]
+fn bench_compare_refuses_to_measure_a_cold_store_in_memory() {
+    let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_compare"));
+    command.env("TMPDIR", folder.path()).args(["--only=objects", "--pods=1", "--rounds=1", "--out"]).arg(folder.path());
+
+    let output = command.output().unwrap();
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("TMPDIR is on tmpfs"), "{output:?}");
+}
+
+#[test]
 fn bench_a_soak_ends_without_an_error() {
     let plan = Plan {
         kind: Kind::Mechi,
@@ -109,7 +144,6 @@ fn bench_a_soak_ends_without_an_error() {
 mod long {
     use super::*;
     use mechi_harness::size;
-    use std::process::Command;
 
     #[test]
     fn instructions_profiles_a_member_under_valgrind() {
