@@ -7,7 +7,7 @@ thread_local! {
     static IS_IN_ACTION: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The names of all failpoints, in the order of `docs/internals/failpoints.md`.
+/// The names of all failpoints. `docs/internals/failpoints.md` describes each.
 pub const SITES: &[&str] = &[
     // The WAL.
     "wal_before_append",
