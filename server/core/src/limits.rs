@@ -421,8 +421,13 @@ pub const LZ4_RATIO_MAX: usize = 255;
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses the bound still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
-/// A snapshot is made when the log since the previous snapshot exceeds the live bytes divided by this number.
+/// A snapshot is made when the log since the previous snapshot exceeds the compressed size of the live data divided by
+/// this number.
 pub const SNAPSHOT_LOG_FRACTION: u64 = 2;
+
+/// Data that compresses better than this gets no more frequent snapshots, since their CPU time depends on the
+/// uncompressed size.
+pub const SNAPSHOT_COMPRESSION_RATIO_MAX: u64 = 4;
 
 /// Bytes of log below which no snapshot is made, however small the data, unless `--snapshot-log-bytes` says otherwise.
 pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;

@@ -146,9 +146,13 @@ impl Policy {
         self.store_spare_bytes / 2
     }
 
-    /// Bytes of WAL after which the next snapshot of `live` bytes of data is due.
-    pub(super) fn snapshot_trigger_bytes(&self, live: u64) -> u64 {
-        (live / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
+    /// Bytes of WAL after which the next snapshot is due, for `live` bytes of data that compress to `compressed` bytes.
+    ///
+    /// The WAL is not compressed. If it grew with the live bytes alone, it would dwarf the snapshots of data that
+    /// compresses well.
+    pub(super) fn snapshot_trigger_bytes(&self, live: u64, compressed: u64) -> u64 {
+        let counted = compressed.clamp(live / limits::SNAPSHOT_COMPRESSION_RATIO_MAX, live);
+        (counted / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
     }
 
     /// Whether the older snapshot and its WAL may stay beside the newest.
@@ -200,7 +204,7 @@ mod tests {
 
     /// The maximum of snapshots, log and reserved files, in halves of the live data.
     fn most(live: u64) -> u64 {
-        let log = Policy::default().snapshot_trigger_bytes(live);
+        let log = Policy::default().snapshot_trigger_bytes(live, live);
         // Right after a snapshot: both snapshots, and the log since the older one.
         let older = Policy::default().keeps_older(2 * live + log, log, live);
         let before_next = if older { 2 * live + 2 * log } else { live + log };
@@ -218,6 +222,12 @@ mod tests {
     }
 
     #[test]
+    fn data_that_compresses_gets_a_shorter_wal_down_to_an_eighth_of_its_size() {
+        let log = |compressed: u64| Policy::default().snapshot_trigger_bytes(4_000 * MIB, compressed * MIB) / MIB;
+        assert_eq!([4_400, 4_000, 2_000, 1_000, 40].map(log), [2_000, 2_000, 1_000, 500, 500]);
+    }
+
+    #[test]
     fn the_ballast_grows_with_the_data_up_to_a_part_of_the_disk() {
         let ballast = |disk: u64, live: u64| Policy::for_disk(Some(disk * MIB), MIB).ballast_for(live * MIB) / MIB;
         assert_eq!([0, 3, 100, 1_024, 10_240].map(|live| ballast(102_400, live)), [4, 7, 64, 128, 256]);
@@ -226,7 +236,7 @@ mod tests {
 
     #[test]
     fn two_snapshots_are_kept_of_little_and_of_much_data() {
-        let log = |live| Policy::default().snapshot_trigger_bytes(live);
+        let log = |live| Policy::default().snapshot_trigger_bytes(live, live);
         for live in [0, MIB, 40 * MIB, 1 << 30, 10 << 30] {
             assert!(Policy::default().keeps_older(2 * live + log(live), log(live), live), "{live}");
         }

@@ -29,7 +29,7 @@ impl<D: Disk> Keeper<D> {
         self.snapshotting.older_log_bytes = Some(log_bytes);
 
         let used_bytes = self.snapshots.last().map_or(0, Manifest::bytes) + manifest.bytes() + log_bytes;
-        let coming_bytes = self.policy.snapshot_trigger_bytes(live_bytes);
+        let coming_bytes = self.snapshot_trigger_bytes(live_bytes);
         let has_room = pressure == Pressure::None && self.policy.keeps_older(used_bytes, coming_bytes, live_bytes);
         let is_repair = self.repairs.is_building();
 

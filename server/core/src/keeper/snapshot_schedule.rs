@@ -65,12 +65,25 @@ impl<D: Disk> Keeper<D> {
     /// Whether a snapshot is overdue: either space is running out, or the WAL is well past the snapshot threshold and
     /// still growing.
     pub(super) fn is_snapshot_overdue(&self, usage: &Usage) -> bool {
-        let trigger = self.policy.snapshot_trigger_bytes(usage.live_bytes);
+        let trigger = self.snapshot_trigger_bytes(usage.live_bytes);
         let minimum = self.policy.snapshot_log_bytes;
         let late_bytes = trigger.saturating_add(trigger / 4).max(minimum.saturating_add(minimum / 2));
 
         let is_late = usage.new_log_bytes >= late_bytes && !usage.is_idle;
         is_late || usage.is_near_bound || usage.pressure == Pressure::Exhausted
+    }
+
+    /// Bytes of WAL after which the next snapshot is due. It assumes that the `live_bytes` compress as well as the
+    /// newest snapshot did.
+    pub(super) fn snapshot_trigger_bytes(&self, live_bytes: u64) -> u64 {
+        let compressed_bytes = match self.snapshots.last() {
+            Some(newest) if newest.tally.bytes > 0 => {
+                let scaled = u128::from(live_bytes) * u128::from(newest.bytes()) / u128::from(newest.tally.bytes);
+                u64::try_from(scaled).unwrap_or(u64::MAX)
+            }
+            _ => live_bytes,
+        };
+        self.policy.snapshot_trigger_bytes(live_bytes, compressed_bytes)
     }
 
     fn is_snapshot_due(&self, host: &impl Host, usage: &Usage, awaited: Index) -> bool {
@@ -108,7 +121,7 @@ impl<D: Disk> Keeper<D> {
     /// it does so only if merging frees more space than the snapshot would.
     fn is_log_long(&self, host: &impl Host, usage: &Usage) -> bool {
         let catalog = host.catalog();
-        let trigger = self.policy.snapshot_trigger_bytes(usage.live_bytes);
+        let trigger = self.snapshot_trigger_bytes(usage.live_bytes);
         let due_bytes = if usage.is_near_bound { self.policy.segment_bytes.min(trigger) } else { trigger };
         if usage.new_log_bytes < due_bytes {
             return false;
@@ -123,8 +136,7 @@ impl<D: Disk> Keeper<D> {
     ///
     /// The WAL reaches back to the older of two snapshots. Without further writes, that snapshot would stay for ever.
     fn frees_idle_log(&self, host: &impl Host, usage: &Usage) -> bool {
-        let usual_bytes =
-            self.policy.snapshot_trigger_bytes(usage.live_bytes).saturating_add(self.policy.segment_bytes);
+        let usual_bytes = self.snapshot_trigger_bytes(usage.live_bytes).saturating_add(self.policy.segment_bytes);
         usage.is_idle && self.has_older_snapshot() && self.kept_log_bytes(host, usage) > usual_bytes
     }
 

@@ -211,6 +211,30 @@ fn compacted_revisions_cause_a_snapshot_on_a_tight_disk_only_once_no_view_holds_
 }
 
 #[test]
+fn a_snapshot_is_due_sooner_if_the_data_compresses() {
+    const VALUES: u64 = 64;
+    const VALUE_WORDS: u64 = 512;
+    let repetitive: fn(u64) -> u64 = |_| 7;
+
+    for (word, is_due) in [(repetitive, true), (crate::checksum::digest::mix, false)] {
+        let (member, mut keeper) = start(AMPLE_BYTES);
+        keeper.policy.snapshot_log_bytes = 1_024;
+        for first in (0..VALUES).map(|number| number * VALUE_WORDS) {
+            let value: Vec<u8> = (first..first + VALUE_WORDS).flat_map(|at| word(at).to_le_bytes()).collect();
+            member.apply(|mvcc| mvcc.write().put(b"key", &value, 0));
+        }
+        keeper.want_snapshot(&member);
+        member.run_seconds(&mut keeper, 3);
+        assert_eq!(keeper.snapshot_index(), VALUES);
+
+        member.put();
+        member.log_bytes.set(member.state().mvcc.live_bytes() / 4);
+        member.run_seconds(&mut keeper, 3);
+        assert_eq!(keeper.snapshot_index() > VALUES, is_due);
+    }
+}
+
+#[test]
 fn a_long_wal_on_a_tight_disk_is_freed_although_each_sweep_is_followed_by_another() {
     let (member, mut keeper) = start(TIGHT_BYTES);
     member.log_bytes.set(40 * MIB);
