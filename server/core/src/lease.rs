@@ -108,6 +108,26 @@ impl Leases {
         }
     }
 
+    /// Attaches all keys of a restored state, which must ascend. A key whose lease is unknown stays without one.
+    ///
+    /// This builds each set at once, where [`Leases::attach`] would search the sets four times for each key.
+    pub fn attach_restored(&mut self, mut attachments: Vec<(Bytes, LeaseId)>) {
+        assert!(self.attached.is_empty(), "a restore begins without attached keys");
+        debug_assert!(attachments.is_sorted_by(|(key, _), (next, _)| key < next), "the keys ascend");
+        attachments.retain(|(_, id)| self.leases.contains_key(id));
+
+        let mut keys_by_lease: BTreeMap<LeaseId, Vec<Bytes>> = BTreeMap::new();
+        for (key, id) in &attachments {
+            keys_by_lease.entry(*id).or_default().push(key.clone());
+        }
+        for (id, keys) in keys_by_lease {
+            let lease = self.leases.get_mut(&id).expect("only the keys of known leases are left");
+            lease.keys = keys.into_iter().collect();
+        }
+
+        self.attached = attachments.into_iter().collect();
+    }
+
     /// Detaches `key`, which was deleted or put without a lease.
     pub fn detach(&mut self, key: &[u8]) {
         if let Some(id) = self.attached.remove(key)
@@ -185,4 +205,29 @@ pub struct Remaining {
     pub ttl: i64,
     /// The granted time to live, in seconds.
     pub granted_ttl: i64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_keys_are_attached_as_if_one_by_one() {
+        let mut one_by_one = Leases::default();
+        for id in 1..=3 {
+            one_by_one.grant(LeaseId(id), 60, 1);
+        }
+        let mut restored = one_by_one.clone();
+
+        // The lease 3 gets no key, and the lease 4 is unknown.
+        let leases = [1, 2, 4].map(LeaseId).into_iter().cycle();
+        let attachments: Vec<_> = (0..90).map(|number| Bytes::from(vec![number])).zip(leases).collect();
+        for (key, id) in &attachments {
+            one_by_one.attach(key, *id);
+        }
+        restored.attach_restored(attachments);
+
+        assert_eq!(restored, one_by_one);
+        assert_eq!(restored.iter().map(|(_, lease)| lease.keys().len()).collect::<Vec<_>>(), [30, 30, 0]);
+    }
 }

@@ -300,9 +300,7 @@ impl Stored {
         let meta = StateMeta { revision, content_sum, feature_level: feature_level::LEVEL, ..self.meta.clone() };
 
         let mut state = State::from_meta(meta, mvcc)?;
-        for (key, lease) in attachments {
-            state.leases.attach(&key, lease);
-        }
+        state.leases.attach_restored(attachments);
         Ok(state)
     }
 }

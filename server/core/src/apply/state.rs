@@ -15,7 +15,7 @@ use crate::mvcc::Mvcc;
 use crate::outcome::{Error, Fatal};
 use crate::quota::Rules;
 use crate::types::stamp::Authors;
-use crate::types::{Index, LeaseId, MemberId, Term};
+use crate::types::{Index, MemberId, Term};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb;
 use std::collections::{BTreeMap, BTreeSet};
@@ -203,11 +203,6 @@ impl State {
             feature_level: meta.feature_level,
             downgraded_at: meta.downgraded_at,
         })
-    }
-
-    /// During a restore, attaches a live key to the lease that its newest record names; 0 means none.
-    pub fn attach(&mut self, key: &[u8], lease: i64) {
-        self.leases.attach(key, LeaseId(lease));
     }
 }
 

@@ -41,9 +41,7 @@ pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> 
     catalog.remove(&compacted);
 
     let mut state = State::from_meta(checkpoint.meta, mvcc)?;
-    for (key, lease) in attachments {
-        state.attach(&key, lease.0);
-    }
+    state.leases.attach_restored(attachments);
     Ok((state, catalog))
 }
 
