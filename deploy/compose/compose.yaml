@@ -3,7 +3,7 @@
 name: mechi
 
 x-member: &member
-  image: mechi:0.3.0
+  image: mechi:0.4.0
   # No registry has this image: `deploy/release image` builds it.
   pull_policy: never
   restart: unless-stopped
