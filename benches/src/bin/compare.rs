@@ -53,7 +53,7 @@ struct Options {
     /// Continue the comparison in --out, with the same programs on the same machine
     #[arg(long)]
     resume: bool,
-    /// Leave out the runs of etcd; --resume without this flag adds them later
+    /// Leave out the runs of etcd, and half_load; --resume without this flag adds them later
     #[arg(long)]
     without_etcd: bool,
     /// Keep the runs that steal time has disturbed, instead of repeating them
@@ -101,6 +101,20 @@ fn contenders(options: &Options, programs: &Programs, baseline: Option<Programs>
     contenders
 }
 
+/// The scenarios to run. `half_load` takes its rate from etcd's `put_3`, of this run or of the resumed `results`.
+fn scenarios(options: &Options, results: &Results) -> Result<Vec<&'static Scenario>> {
+    let mut scenarios: Vec<_> = SCENARIOS.iter().filter(|scenario| is_selected(&options.only, scenario.name)).collect();
+
+    let measures_rate = !options.without_etcd && is_selected(&options.only, "put_3");
+    let has_rate = measures_rate || results.half_rate.is_some();
+    if !has_rate && is_selected(&options.only, "half_load") {
+        ensure!(options.only.is_empty(), "half_load takes its rate from etcd's put_3: run that, too");
+        println!("half_load is left out, since it takes its rate from etcd");
+        scenarios.retain(|scenario| scenario.name != "half_load");
+    }
+    Ok(scenarios)
+}
+
 fn main() -> Result<()> {
     let options = mechi_text::arguments::parse::<Options>();
     if is_selected(&options.only, "objects") {
@@ -111,8 +125,6 @@ fn main() -> Result<()> {
 
     let programs = options.programs.find()?;
     let baseline = options.baseline.clone().map(|path| Programs::find(programs.etcd.clone(), path)).transpose()?;
-    let scenarios: Vec<&Scenario> =
-        SCENARIOS.iter().filter(|scenario| is_selected(&options.only, scenario.name)).collect();
 
     std::fs::create_dir_all(&options.out)?;
     let path = options.out.join("results.json");
@@ -124,6 +136,7 @@ fn main() -> Result<()> {
         ensure!(pods == options.pods, "{} was measured with --pods {pods}", path.display());
     }
 
+    let scenarios = scenarios(&options, &results)?;
     let mut contenders = contenders(&options, &programs, baseline);
     let begun = Instant::now();
     let mut runs_left = options.rounds * scenarios.len() * contenders.len();

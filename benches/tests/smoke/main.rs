@@ -120,6 +120,22 @@ fn bench_compare_refuses_to_measure_a_cold_store_in_memory() {
 }
 
 #[test]
+fn bench_compare_refuses_half_load_without_its_rate_before_it_measures() {
+    let programs = programs();
+    for flags in [&["--only=empty,half_load"][..], &["--only=put_3,half_load", "--without-etcd"]] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_compare"));
+        command.arg("--etcd").arg(&programs.etcd).arg("--mechi").arg(&programs.mechi);
+        command.args(flags).arg("--out").arg(folder.path());
+
+        let output = command.output().unwrap();
+        assert!(!output.status.success());
+        assert!(String::from_utf8_lossy(&output.stderr).contains("takes its rate from etcd's put_3"), "{output:?}");
+        assert!(!folder.path().join("results.json").exists(), "{flags:?}");
+    }
+}
+
+#[test]
 fn bench_a_soak_ends_without_an_error() {
     let plan = Plan {
         kind: Kind::Mechi,
