@@ -4,6 +4,7 @@
 //! which an operation was due. With `--pids` it also prints the CPU time of those processes per operation.
 
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 use mechi_benches::arguments::{keys, rate, shape};
@@ -12,7 +13,7 @@ use mechi_benches::load::lease::keep_alives;
 use mechi_benches::load::limits::{IN_FLIGHT_MAX, PODS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MIN};
 use mechi_benches::load::pool::on_this_thread;
 use mechi_benches::load::report::Report;
-use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work};
+use mechi_benches::load::work::{Gets, GuardedTxns, Keys, Puts, VALUE_BYTES, Work, range_end};
 use mechi_benches::{objects, process, table};
 use mechi_harness::arguments::time;
 use mechi_harness::client::Client;
@@ -23,6 +24,9 @@ use std::time::Duration;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const WARM: Duration = Duration::from_millis(500);
+
+/// Every Kubernetes has namespaces, and no load writes one.
+const NAMESPACES: &str = "/registry/namespaces/";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,7 +66,7 @@ struct Options {
     /// The servers' processes, to print their CPU time per operation
     #[arg(long, value_name = "PID,...", value_delimiter = ',')]
     pids: Vec<u32>,
-    /// Write objects although the store has keys. Its compactions discard the history of those, too
+    /// Write into the store of a Kubernetes, or write objects into any store that has keys. Both can damage its data
     #[arg(long)]
     allow_other_keys: bool,
 }
@@ -90,6 +94,9 @@ enum Kind {
 fn main() -> Result<()> {
     let options = mechi_text::arguments::parse::<Options>();
     check_pids(&options)?;
+    if !options.allow_other_keys {
+        refuse_kubernetes(&options.endpoints)?;
+    }
 
     let (keys, value_bytes) = (options.keys, options.value_bytes);
     let report = match options.work {
@@ -141,7 +148,7 @@ fn write_objects(options: &Options) -> Result<Report> {
 
     let endpoint = &options.endpoints[0];
     if !options.allow_other_keys {
-        let keys = count_keys(endpoint).with_context(|| format!("count the keys at {endpoint}"))?;
+        let keys = count_keys(endpoint, "\0", "\0".into())?;
         ensure!(keys == 0, "{endpoint} has {keys} keys, and this load would discard their history: use an empty store");
     }
 
@@ -149,12 +156,22 @@ fn write_objects(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-fn count_keys(endpoint: &str) -> Result<i64> {
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, ..Default::default() };
-    on_this_thread(async {
+/// The loads write random bytes where Kubernetes keeps its pods. kube-apiserver could then list no pods.
+fn refuse_kubernetes(endpoints: &[String]) -> Result<()> {
+    for endpoint in endpoints {
+        let namespaces = count_keys(endpoint, NAMESPACES, range_end(NAMESPACES))?;
+        ensure!(namespaces == 0, "{endpoint} has keys of Kubernetes under {NAMESPACES}: use an empty store");
+    }
+    Ok(())
+}
+
+fn count_keys(endpoint: &str, first: &'static str, range_end: Bytes) -> Result<i64> {
+    let request = pb::RangeRequest { key: first.into(), range_end, count_only: true, ..Default::default() };
+    let count = on_this_thread(async {
         let mut client = Client::connect(endpoint).await?;
-        Ok(client.kv.range(all).await?.into_inner().count)
-    })
+        Ok(client.kv.range(request).await?.into_inner().count)
+    });
+    count.with_context(|| format!("count the keys at {endpoint}"))
 }
 
 /// Fails unless all of `--pids` run, since [`cpu`] counts no time for a missing process.

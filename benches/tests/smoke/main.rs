@@ -10,6 +10,7 @@ use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
 use mechi_benches::servers::{Programs, Servers};
 use mechi_benches::soak::{self, Plan};
 use mechi_benches::{chart, table};
+use mechi_harness::client::Client;
 use mechi_harness::oracle;
 use mechi_harness::process::Kind;
 use std::process::Command;
@@ -106,6 +107,24 @@ fn bench_load_refuses_objects_for_a_store_with_keys_and_figures_that_it_cannot_m
         assert!(error.contains(reason), "{flags}: {error}");
     }
     load("--work objects --keys 1 --allow-other-keys").unwrap();
+}
+
+#[test]
+fn bench_load_writes_nothing_into_the_store_of_a_kubernetes() {
+    let servers = Servers::start(&programs(), Kind::Mechi, 1, &[]).unwrap();
+    let endpoint = &servers.leader()[0];
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut client = runtime.block_on(Client::connect(endpoint)).unwrap();
+    runtime.block_on(client.put("/registry/namespaces/default", "namespace")).unwrap();
+
+    for work in ["put", "put-one", "put-random", "txn", "get", "sget", "objects"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_load"));
+        let output = command.args(["--endpoints", endpoint, "--keys=1", "--work", work]).output().unwrap();
+
+        assert!(!output.status.success(), "{work}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("has keys of Kubernetes"), "{output:?}");
+    }
+    assert_eq!(runtime.block_on(client.all()).unwrap().count, 1);
 }
 
 #[test]
