@@ -421,9 +421,13 @@ pub const LZ4_RATIO_MAX: usize = 255;
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses the bound still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
-/// A snapshot is made when the log since the previous snapshot exceeds the compressed size of the live data divided by
-/// this number.
+/// A snapshot is made when the log since the previous snapshot exceeds the size of the live data divided by this
+/// number. Data that compresses well counts with its compressed size.
 pub const SNAPSHOT_LOG_FRACTION: u64 = 2;
+
+/// Data that compresses less than this counts with its plain size. Even random values shrink a little, since their keys
+/// compress, and more snapshots would save little space for their CPU time.
+pub const SNAPSHOT_COMPRESSION_RATIO_MIN: u64 = 2;
 
 /// Data that compresses better than this gets no more frequent snapshots, since their CPU time depends on the
 /// uncompressed size.

@@ -151,7 +151,10 @@ impl Policy {
     /// The WAL is not compressed. If it grew with the live bytes alone, it would dwarf the snapshots of data that
     /// compresses well.
     pub(super) fn snapshot_trigger_bytes(&self, live: u64, compressed: u64) -> u64 {
-        let counted = compressed.clamp(live / limits::SNAPSHOT_COMPRESSION_RATIO_MAX, live);
+        let compresses_well = compressed <= live / limits::SNAPSHOT_COMPRESSION_RATIO_MIN;
+        let counted =
+            if compresses_well { compressed.max(live / limits::SNAPSHOT_COMPRESSION_RATIO_MAX) } else { live };
+
         (counted / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
     }
 
@@ -222,9 +225,9 @@ mod tests {
     }
 
     #[test]
-    fn data_that_compresses_gets_a_shorter_wal_down_to_an_eighth_of_its_size() {
+    fn data_that_compresses_well_gets_a_shorter_wal_down_to_an_eighth_of_its_size() {
         let log = |compressed: u64| Policy::default().snapshot_trigger_bytes(4_000 * MIB, compressed * MIB) / MIB;
-        assert_eq!([4_400, 4_000, 2_000, 1_000, 40].map(log), [2_000, 2_000, 1_000, 500, 500]);
+        assert_eq!([4_400, 3_200, 2_000, 1_000, 40].map(log), [2_000, 2_000, 1_000, 500, 500]);
     }
 
     #[test]
