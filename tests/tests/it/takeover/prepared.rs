@@ -50,6 +50,9 @@ async fn prepared_members_switch_without_a_rebuild_across_compactions_and_defrag
         age(&site, 1, "k5").await;
         let before = site.facts(1).await;
         site.run_mechi(1);
+
+        // If the third member overtook the second, the second would come late, and so use no preparation.
+        site.members[1].log_with("took over from etcd");
         site.run_mechi(2);
         for place in 0..3 {
             assert_kept(site.facts(place).await, &before);
