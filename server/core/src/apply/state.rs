@@ -171,7 +171,7 @@ impl State {
     }
 
     /// Restores a state from its meta and its restored keys. No key is attached to its lease yet: the caller must call
-    /// [`State::attach`] for each live key.
+    /// [`Leases::attach_restored`] with the live keys.
     ///
     /// # Errors
     ///
