@@ -89,6 +89,12 @@ fn a_run_with_puts_after_the_delete_recovers_with_a_second_delete() {
     assert_eq!(run(108_120_402_447_854, Keep::Nothing).failure, None);
 }
 
+/// In this seed, a follower's request for a snapshot fills the disk of each new leader, which then hands over.
+#[test]
+fn a_run_whose_leaders_get_full_disks_in_turn_still_ends() {
+    assert_eq!(run(217_355_336_720_512, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

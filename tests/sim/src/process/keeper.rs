@@ -23,6 +23,10 @@ use std::time::Duration;
 /// How many revisions the key index may gain while flushes and pauses delay a sweep.
 const SWEEP_SLACK: u64 = 200;
 
+/// How often a peer's request for a snapshot may fill the disk of one process. A leader with a full disk hands over,
+/// and the peer then asks its successor. Without this bound, that fault would repeat long after the planned ones.
+const FILLINGS_MAX: u32 = 5;
+
 /// The facts that a process remembers between two calls of its keeper.
 #[derive(Default)]
 pub(super) struct KeeperHistory {
@@ -32,6 +36,8 @@ pub(super) struct KeeperHistory {
     needed_by_peer: Index,
     /// The time until which the keeper finds its disk full.
     full_until_ms: u64,
+    /// How often a request for a snapshot has filled the disk.
+    fillings: u32,
     /// The applied index at the last step.
     applied: Index,
     /// The number of revisions in the key index after the current sweep's first step.
@@ -99,7 +105,9 @@ impl Process {
     pub(super) fn request_snapshot(&mut self, now: MonoMillis) -> Checked {
         // Some runs make the disk appear full when a peer needs a snapshot. Peers repeat their requests, so do this
         // only for the first request.
-        if self.options.fills_disk_on_snapshot_request && !self.is_peer_waiting_for_snapshot() {
+        let may_fill = self.options.fills_disk_on_snapshot_request && self.keeper_history.fillings < FILLINGS_MAX;
+        if may_fill && !self.is_peer_waiting_for_snapshot() {
+            self.keeper_history.fillings += 1;
             self.keeper_history.full_until_ms = now.0 + self.options.election_us() / 1_000;
         }
         self.keeper_history.needed_by_peer = self.state.applied_index;
