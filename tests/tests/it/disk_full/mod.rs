@@ -109,7 +109,8 @@ async fn a_log_on_a_small_disk_of_its_own_never_fills_it() {
     println!("a log on {LOG_DISK_MIB} MiB took {WRITTEN_MIB} MiB, {refused} puts were refused meanwhile");
     server.never_logged("the WAL waits for space");
 
-    disk.fill();
+    // A snapshot may still be under way, and would then free old segments of the log.
+    disk.fill_at_rest();
     until("growth is refused", async || client.put("small", "value").await.is_err()).await;
     server.log_with("the disk of --wal-dir is almost full");
     disk.remove_filler();
