@@ -95,6 +95,18 @@ fn a_run_whose_leaders_get_full_disks_in_turn_still_ends() {
     assert_eq!(run(217_355_336_720_512, Keep::Nothing).failure, None);
 }
 
+/// In this seed, the demotion of the member that avoids leadership is on its way when the load ends.
+#[test]
+fn a_run_stages_the_handover_only_after_its_last_membership_change() {
+    assert_eq!(run(10_806_261_433_429, Keep::Nothing).failure, None);
+}
+
+/// The quota rules of this seed refuse a quarter of its operations.
+#[test]
+fn a_run_with_tight_quotas_still_gets_enough_successful_operations() {
+    assert_eq!(run(10_806_261_432_830, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -35,6 +35,7 @@ const SMALL_DISK_SLOWDOWN_MAX: u64 = 3;
 /// Runs a simulation to its end, or to its first violation.
 pub(crate) fn run(world: &mut World) -> Checked {
     run_load(world)?;
+    let mut has_enough_successes = is_success_rate_enough(&Stats::collect(world), 0);
     heal(world)?;
 
     handover::check_worst_case(world)?;
@@ -47,8 +48,8 @@ pub(crate) fn run(world: &mut World) -> Checked {
     }
     liveness::check_membership_changes(world)?;
 
-    // Measure the success rate now, since the next phase provokes refusals on purpose.
-    let before_full_disks = Stats::collect(world);
+    // The probes so far may have raised the success rate. The next phase provokes refusals on purpose.
+    has_enough_successes |= is_success_rate_enough(&Stats::collect(world), 0);
     if !world.options.disk_size_factors.is_empty() {
         full_disks::check_recovery(world)?;
     }
@@ -58,7 +59,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
     liveness::check_keepers_finish(world)?;
 
     final_checks::check(world)?;
-    check_enough_happened(world, &before_full_disks)
+    check_enough_happened(world, has_enough_successes)
 }
 
 /// Runs clients and faults until the run has had enough operations and faults. V4: this must finish by a deadline.
@@ -83,23 +84,29 @@ fn run_load(world: &mut World) -> Checked {
 
 fn needs_more_load(world: &World) -> bool {
     let lacks_operations = (world.operations.len() as u64) < world.options.operations;
-    lacks_operations
-        || !world.faults.is_over()
-        || (world.plan.omits_nothing() && is_success_rate_low_from_downtime(world))
+    lacks_operations || !world.faults.is_over() || (world.plan.omits_nothing() && can_load_raise_success_rate(world))
 }
 
-/// Whether the success rate is too low only because members were stopped or out of space. In that case, more load can
-/// still raise it.
-fn is_success_rate_low_from_downtime(world: &World) -> bool {
-    let Stats { ok, operations, .. } = Stats::collect(world);
+/// Whether the success rate is too low only because of refusals that end after a while.
+fn can_load_raise_success_rate(world: &World) -> bool {
+    let stats = Stats::collect(world);
     let outcomes = world.operations.iter().filter_map(|operation| operation.outcome.as_ref());
-    let unserved = outcomes.filter(|outcome| matches!(outcome, Outcome::Refused(Error::Stopped | Error::NoSpace)));
+    let temporary_refusals = outcomes.filter(|outcome| is_temporary_refusal(outcome)).count() as u64;
 
-    !is_success_rate_enough(ok, operations) && is_success_rate_enough(ok, operations - unserved.count() as u64)
+    !is_success_rate_enough(&stats, 0) && is_success_rate_enough(&stats, temporary_refusals)
 }
 
-fn is_success_rate_enough(ok: u64, operations: u64) -> bool {
-    ok * 100 >= operations * OK_PERCENT_MIN
+/// Stopped members start again, full disks get room, and the clients keep changing the quota rules.
+fn is_temporary_refusal(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::Refused(Error::Stopped | Error::NoSpace)
+            | Outcome::Answer { result: Err(Error::QuotaExceeded(_)), .. }
+    )
+}
+
+fn is_success_rate_enough(stats: &Stats, ignored_operations: u64) -> bool {
+    stats.ok * 100 >= (stats.operations - ignored_operations) * OK_PERCENT_MIN
 }
 
 /// Ends all faults, and measures the time until the members agree.
@@ -113,10 +120,10 @@ fn heal(world: &mut World) -> Checked {
 }
 
 /// Fails a run that had too few operations, faults or watch events, unless its plan has left some out.
-fn check_enough_happened(world: &World, before_full_disks: &Stats) -> Checked {
+fn check_enough_happened(world: &World, has_enough_successes: bool) -> Checked {
     let stats = Stats::collect(world);
     let is_enough = stats.operations >= OPERATIONS_MIN
-        && is_success_rate_enough(before_full_disks.ok, before_full_disks.operations)
+        && has_enough_successes
         && stats.faults >= EFFECTIVE_FAULTS_MIN
         && stats.watch_events > 0;
 
