@@ -2,7 +2,7 @@
 //!
 //! We cannot use rustls' own verifier, which follows the rules of the Web PKI. It rejects many certificates that
 //! OpenSSL creates by default, and ignores the validity period and constraints of roots. Our deliberate differences
-//! from Go are listed in `docs/operate/tls.md`.
+//! from Go are listed in `docs/reference/tls.md`.
 //!
 //! | question | where |
 //! | --- | --- |
