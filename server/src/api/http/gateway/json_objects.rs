@@ -21,8 +21,8 @@ pub(super) enum Idling {
     Limited,
 }
 
-/// Splits `pieces` into JSON objects. The stream fails if an incomplete object exceeds `bytes_max`, or if the rest of
-/// the object does not arrive in time.
+/// Splits `pieces` into JSON objects. The stream fails if an object exceeds `bytes_max`, or if the rest of an object
+/// does not arrive in time.
 pub(super) fn objects(
     pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
     bytes_max: usize,
@@ -32,6 +32,9 @@ pub(super) fn objects(
         let mut unfinished = Unfinished::within(&CLIENTS);
         loop {
             if let Some(object) = splitter.next_object() {
+                if object.len() > bytes_max {
+                    return Err(too_large(bytes_max));
+                }
                 return Ok(Some((object, (pieces, splitter))));
             }
 
@@ -161,5 +164,14 @@ mod tests {
             assert_eq!(found, objects);
             assert_eq!(splitter.into_rest(), None);
         }
+    }
+
+    #[tokio::test]
+    async fn an_object_above_the_limit_is_refused_even_if_it_arrives_whole() {
+        let body = Bytes::from_static(br#"{"a":1}{"a":12}"#);
+        let results: Vec<_> = objects(stream::iter([Ok(body)]), 7, Idling::Allowed).collect().await;
+
+        let codes: Vec<_> = results.iter().map(|result| result.as_ref().err().map(Status::code)).collect();
+        assert_eq!(codes, [None, Some(tonic::Code::ResourceExhausted)]);
     }
 }
