@@ -59,6 +59,12 @@ def test_cve_2018_1098_a_web_page_writes_only_if_its_origin_is_named(tmp_path: P
         assert post(port, "kv/put", PUT, headers={"Origin": "http://page:1"}).status_code == status
 
 
+def test_an_origin_without_a_port_has_the_default_port_of_its_scheme(tmp_path: Path) -> None:
+    with running(tmp_path, "--cors=https://page:443") as port:
+        assert post(port, "kv/put", PUT, headers={"Origin": "https://page"}).status_code == 200
+        assert post(port, "kv/put", PUT, headers={"Origin": "http://page"}).status_code == 403
+
+
 def test_cve_2018_16886_the_user_is_that_of_the_clients_token_or_certificate(secured: Secured) -> None:
     port, tls = secured.port, {"verify": secured.ca, "cert": (secured.cert, secured.key)}
     assert post(port, "auth/user/get", '{"name":"guest"}', **tls).status_code == 200

@@ -257,6 +257,17 @@ impl Allowed {
             }),
         }
     }
+
+    /// Whether a browser's `origin` is on the list. The list names every port, but a browser omits the default port of
+    /// the scheme.
+    pub fn allows_origin(&self, origin: &str) -> bool {
+        let default_port = match origin.split_once("://") {
+            Some(("http", _)) => 80,
+            Some(("https", _)) => 443,
+            _ => return self.allows(origin),
+        };
+        self.allows(origin) || self.allows(&format!("{origin}:{default_port}"))
+    }
 }
 
 /// How logs are written.

@@ -63,7 +63,7 @@ fn allowed_origin(cors: &Allowed, headers: &HeaderMap) -> Option<HeaderValue> {
     }
 
     let origin = headers.get(header::ORIGIN)?;
-    let is_allowed = origin.to_str().is_ok_and(|origin| cors.allows(origin));
+    let is_allowed = origin.to_str().is_ok_and(|origin| cors.allows_origin(origin));
     if is_allowed { Some(origin.clone()) } else { None }
 }
 

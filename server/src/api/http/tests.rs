@@ -176,12 +176,16 @@ async fn metrics_urls_have_no_version_and_peer_urls_list_the_members() {
 /// CVE-2018-1099: a web page reached a member on loopback by DNS rebinding.
 #[tokio::test]
 async fn host_names_and_origins_are_checked() {
-    let args = &["--host-whitelist=good,localhost", "--cors=http://ok:1"][..];
+    let args = &["--host-whitelist=good,localhost", "--cors=http://ok:1,http://plain:80,https://tls:443"][..];
     for (args, host, origin, code, allowed) in [
         (args, "good:2379", None, 200, None),
         (args, "evil.example:2379", None, 421, None),
         (args, "good", Some("http://ok:1"), 200, Some("http://ok:1")),
         (args, "good", Some("http://evil:1"), 200, None),
+        (args, "good", Some("http://plain"), 200, Some("http://plain")),
+        (args, "good", Some("https://tls"), 200, Some("https://tls")),
+        (args, "good", Some("http://tls"), 200, None),
+        (args, "good", Some("http://ok"), 200, None),
         (&[], "anything", Some("http://evil:1"), 200, Some("*")),
     ] {
         let mut request = Request::get("/version").header("host", host);

@@ -32,7 +32,7 @@ pub(super) async fn check(
     let Some(origin) = head.headers.get(header::ORIGIN) else { return Ok(()) };
     let origin = String::from_utf8_lossy(origin.as_bytes());
 
-    let is_listed = gateway.cors != Allowed::All && gateway.cors.allows(&origin);
+    let is_listed = gateway.cors != Allowed::All && gateway.cors.allows_origin(&origin);
     if is_listed {
         return Ok(());
     }
