@@ -31,7 +31,10 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
     writeln!(page, "- Date: {}", results.date)?;
     writeln!(page, "- Machine: {}", results.machine)?;
     writeln!(page, "- etcd: {}", results.etcd)?;
-    writeln!(page, "- Mechi: {}, repository at {}", results.mechi, results.commit)?;
+    writeln!(page, "- Mechi: {}", results.mechi)?;
+    if !results.commit.is_empty() {
+        writeln!(page, "- Repository: at {}", results.commit)?;
+    }
     let (least, most) = (loads().fold(f64::MAX, f64::min), loads().fold(0.0, f64::max));
     let middle = median(loads()).unwrap_or_default();
     writeln!(page, "- Load average (one minute) before each run: {least:.1} to {most:.1}, median {middle:.1}")?;
@@ -58,29 +61,42 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
             row.ratio.map(|ratio| format!("**{}**", number(ratio))).unwrap_or_default(),
         )?;
     }
+    cpu_section(page, results)?;
+    baseline_section(page, results)?;
+    ceiling::section(page, results)
+}
+
+/// Appends the CPU time per operation, if any scenario has measured it.
+fn cpu_section(page: &mut String, results: &Results) -> std::fmt::Result {
+    let server_cpu = |sample: &Sample| sample.server_us;
+    let client_cpu = |sample: &Sample| sample.client_us;
+    let mut samples = results.runs.iter().flat_map(|run| &run.samples);
+    if samples.all(|sample| sample.server_us.is_none()) {
+        return Ok(());
+    }
+
     writeln!(page, "\nCPU of one operation in µs: of all server processes, and of the load generator beside it.\n")?;
     writeln!(page, "| what | etcd | Mechi | times less | load beside etcd | load beside Mechi |")?;
     writeln!(page, "| --- | --- | --- | --- | --- | --- |")?;
     for metric in METRICS {
         let Some(row) = Row::of(results, metric) else { continue };
-        let (etcd, mechi) = (row.etcd.median(|sample| sample.server_us), row.mechi.median(|sample| sample.server_us));
+        let etcd = row.etcd.median(server_cpu);
+        let mechi = row.mechi.median(server_cpu);
         if etcd.or(mechi).is_none() {
             continue;
         }
+
         let ratio = etcd.zip(mechi).map(|(etcd, mechi)| format!("**{}**", number(etcd / mechi)));
-        writeln!(
-            page,
-            "| {} | {} | {} | {} | {} | {} |",
-            metric.title,
-            row.etcd.text(|sample| sample.server_us),
-            row.mechi.text(|sample| sample.server_us),
+        let cells = [
+            row.etcd.text(server_cpu),
+            row.mechi.text(server_cpu),
             ratio.unwrap_or_default(),
-            row.etcd.text(|sample| sample.client_us),
-            row.mechi.text(|sample| sample.client_us),
-        )?;
+            row.etcd.text(client_cpu),
+            row.mechi.text(client_cpu),
+        ];
+        writeln!(page, "| {} | {} |", metric.title, cells.join(" | "))?;
     }
-    baseline_section(page, results)?;
-    ceiling::section(page, results)
+    Ok(())
 }
 
 /// Appends the comparison with another build of Mechi, if there is one.
@@ -236,5 +252,9 @@ mod tests {
         assert_eq!(rows, [first, second, third]);
         assert!(page.contains("| 1,200 |  |  |\n"), "a figure of one server has no ratio:\n{page}");
         assert!(page.contains("1.0 to 3.0, median 2.0"), "{page}");
+
+        let runs = vec![run(1, "etcd", "failover", 1_200.0, None)];
+        let sparse = super::page(&Results { commit: String::new(), runs, ..results });
+        assert!(!sparse.contains("Repository") && !sparse.contains("CPU of one operation"), "{sparse}");
     }
 }
