@@ -99,12 +99,18 @@ impl Security {
 
     fn listeners(&self, reader: &mut FlagReader<'_>, name: &str, audience: Audience) -> Vec<Url> {
         let tls = if matches!(audience, Audience::Members { .. }) { &self.peers } else { &self.clients };
-        match addresses::listeners(reader.flags, name, audience, tls.as_ref()) {
+        let urls = match addresses::listeners(reader.flags, name, audience, tls.as_ref()) {
             // Suppress the error, since it may be a mere consequence of the invalid TLS settings, which have been
             // reported.
             Err(_) if self.is_refused => Vec::new(),
             result => reader.unwrap_or_refuse(&[name], result),
+        };
+
+        let asks_for_certificates = tls.as_ref().is_some_and(|tls| tls.authorities.is_some());
+        if asks_for_certificates && audience != Audience::Everyone {
+            warn_of_unchecked_urls(reader, name, &urls);
         }
+        urls
     }
 }
 
@@ -117,6 +123,15 @@ fn check_files(settings: Result<Option<Tls>, tls::Fault>, check: tls::Check) -> 
     let Some(settings) = settings? else { return Ok(None) };
     check(&settings)?;
     Ok(Some(settings))
+}
+
+/// Warns of those `urls` of the flag `name` at which the configured CAs protect nothing.
+fn warn_of_unchecked_urls(reader: &mut FlagReader<'_>, name: &str, urls: &[Url]) {
+    let without_tls: Vec<Url> = urls.iter().filter(|url| !url.is_secure()).cloned().collect();
+    if !without_tls.is_empty() {
+        let notice = Notice::warn(format!("--{name} has URLs without TLS, at which no certificate is checked"));
+        reader.note(notice.with("urls", addresses::join(&without_tls)));
+    }
 }
 
 /// Warns of those `remote` client URLs that `--insecure-listen` opens to every machine.
@@ -137,5 +152,41 @@ fn warn_of_open_urls(reader: &mut FlagReader<'_>, remote: Vec<Url>, asks_for_cer
              every machine that reaches these URLs can read and change all data",
         );
         reader.note(notice.with("urls", addresses::join(&with_tls)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::findings::Findings;
+
+    fn notices(args: &[&str]) -> Vec<String> {
+        let args: Vec<String> = args.iter().map(ToString::to_string).collect();
+        let mut findings = Findings::default();
+        let flags = Flags::parse(&args, &mut findings).unwrap();
+
+        let mut reader = FlagReader::new(&flags, &mut findings);
+        let security = Security::read(&mut reader, Path::new("/d"), |_| Ok(()));
+        security.peer_listeners(&mut reader);
+        security.client_listeners(&mut reader, false);
+        findings.notices.iter().map(Notice::to_string).collect()
+    }
+
+    #[test]
+    fn a_url_without_tls_beside_a_ca_is_warned_of() {
+        let clients = ["--cert-file=a", "--key-file=b", "--trusted-ca-file=c"];
+        let urls =
+            ["--listen-client-urls=https://127.0.0.1:1,http://127.0.0.1:2", "--listen-metrics-urls=http://[::1]:3"];
+        assert_eq!(
+            notices(&[&clients[..], &urls].concat()),
+            ["--listen-client-urls has URLs without TLS, at which no certificate is checked urls=http://127.0.0.1:2"]
+        );
+        assert_eq!(notices(&[&clients[..2], &urls].concat()), [""; 0]);
+
+        let peers = ["--peer-cert-file=a", "--peer-key-file=b", "--peer-trusted-ca-file=c"];
+        assert_eq!(
+            notices(&peers),
+            ["--listen-peer-urls has URLs without TLS, at which no certificate is checked urls=http://localhost:2380"]
+        );
     }
 }
