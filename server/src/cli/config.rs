@@ -28,7 +28,8 @@ Options:
                             [possible values: simple, json]
   -h, --help                Print help
 
-The exit code is 0 if a member would start with these settings, and 1 if something is wrong with them.
+The exit code is 1 if something is wrong with these settings, and otherwise 0. A start can still fail, for example
+because of the member's data or a port that is in use.
 
 Examples:
   mechi config --name=node-1 --data-dir=/var/lib/mechi
