@@ -17,6 +17,9 @@ const FILE: &str = "mechi-local.json";
 /// Ports of each member: for clients and for peers.
 const PORTS_PER_MEMBER: u16 = 2;
 
+/// The `--base-port` that asks for any free ports.
+const ANY_PORTS: u16 = 0;
+
 /// One member's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
@@ -71,7 +74,7 @@ impl Plan {
         }
 
         let base = self.members.first().map_or(0, |ports| ports.client);
-        if arguments.base_port.is_some_and(|wanted| wanted != base) {
+        if arguments.base_port.is_some_and(|wanted| wanted != ANY_PORTS && wanted != base) {
             bail!(
                 "{shown} holds a cluster that began at port {base}, and its members know each other by their ports: \
                  leave --base-port out, or name another folder"
@@ -92,8 +95,7 @@ impl Plan {
     fn make(arguments: &Arguments) -> Result<Self> {
         let count = arguments.members.unwrap_or(MEMBERS);
         let members = match arguments.base_port.unwrap_or(BASE_PORT) {
-            // `--base-port 0` asks for any free ports.
-            0 => free_ports(count)?,
+            ANY_PORTS => free_ports(count)?,
             base => consecutive_ports(base, count)
                 .with_context(|| format!("--base-port {base} leaves no room for the ports of {count} members"))?,
         };
@@ -197,6 +199,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = Plan::find_or_make(dir.path(), &arguments(&["--base-port=0", "--members=3"]).unwrap()).unwrap();
         assert_eq!(Plan::find_or_make(dir.path(), &arguments(&[]).unwrap()).unwrap(), first);
+        assert_eq!(Plan::find_or_make(dir.path(), &arguments(&["--base-port=0"]).unwrap()).unwrap(), first);
         let refused =
             |args: &[&str]| Plan::find_or_make(dir.path(), &arguments(args).unwrap()).unwrap_err().to_string();
         assert!(refused(&["--members=5"]).contains("holds a cluster of 3 members"));
