@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 const HELP: &str = "\
-Print the settings that a member would start with, each with its source, and all errors at once
+Print the settings that a member would start with, each with its source, or the errors in them
 
 Usage: mechi config [FLAGS] [OPTIONS]
 
