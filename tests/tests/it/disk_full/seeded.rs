@@ -140,14 +140,22 @@ impl Site {
 
     /// Adds keys through all members but the `lost` one, without a compaction, until each refuses.
     async fn fill(&self, episode: &Episode, lost: Option<usize>) {
-        let largest = self.disks.iter().map(|(_, mib)| mib << 20).max().expect("there are members") as usize;
+        let largest_mib = self.disks.iter().map(|(_, mib)| *mib).max().expect("there are members");
         let write = async |writer: usize| {
             let mut client = self.cluster.members[writer % MEMBERS].client().await;
             let mut rng = Rng::new(writer as u64);
-            for n in 0..largest / episode.value_bytes {
+            // The others can take more data than fits on a smaller disk. Its member may then serve no client.
+            let may_stay_behind = self.disks[writer % MEMBERS].1 < largest_mib;
+
+            for n in 0..(largest_mib << 20) as usize / episode.value_bytes {
                 let put = until("a put is acknowledged or refused", async || {
                     match client.put(format!("added/{writer}/{n}"), rng.bytes(episode.value_bytes)).await {
-                        Err(status) if status.code() != Code::ResourceExhausted => Err(status),
+                        Err(status) if status.code() != Code::ResourceExhausted => {
+                            if may_stay_behind {
+                                client = self.at_leader().await;
+                            }
+                            Err(status)
+                        }
                         answered => Ok(answered),
                     }
                 });
