@@ -84,8 +84,8 @@ pub struct Test {
     /// A run whose objects differ waits this much longer for the operator to repair them
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "65s")]
     pub(super) patience: Duration,
-    /// Stops a command that runs without output [default: ten times the first run or 60s, and with --operator
-    /// --patience more]
+    /// The time limit of a run whose output is not shown [default: ten times the first run or 60s, and with
+    /// --operator --patience more]
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "search")]
     pub(super) timeout: Option<Duration>,
     /// A shell command that answers `exec` in pods. Its arguments are the pod's command; it gets POD_NAMESPACE,
