@@ -28,6 +28,8 @@ MASKS = {
     r"cluster-token=mechi-\d+": "cluster-token=mechi-TIME",
     r'"nodeName": "node-\d"': '"nodeName": "NODE"',
     r'"nodePort": \d+': '"nodePort": "PORT"',
+    # The chart's hash of a generated CA.
+    r'(issued-for": ")[0-9a-f]{64}': r"\1HASH",
     # Certificates and keys in PEM, also in base64, and Helm's compressed record of a release.
     r'"(-----BEGIN|LS0tLS1CRUdJT|SDRzSUFB)[^"]*"': '"GENERATED"',
 }
@@ -95,8 +97,10 @@ def drop_incomparable(plural: str, item: Object) -> None:
         # Kubernetes orders the ports by a hash.
         for subset in item.get("subsets", []):
             subset["ports"].sort(key=lambda port: port["port"])
-    if plural == "endpointslices" and item["ports"]:
-        item["ports"].sort(key=lambda port: port["port"])
+    if plural == "endpointslices":
+        # Kubernetes writes the lists of an empty slice as null, and Mechi leaves them out.
+        item.setdefault("endpoints", None)
+        item["ports"] = sorted(item.get("ports") or [], key=lambda port: port["port"])
     if plural == "statefulsets":
         # Kubernetes 1.34 has this field only behind a feature gate.
         item["spec"]["updateStrategy"].get("rollingUpdate", {}).pop("maxUnavailable", None)
