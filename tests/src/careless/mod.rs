@@ -16,7 +16,7 @@
 //!
 //! And these after a procedure of the [`manual`]:
 //!
-//! - O9: within [`site::MUST_MAX`], every member has caught up and accepts writes.
+//! - O9: within [`site::MUST_MAX`], every member has caught up and accepts writes. A repair may take longer.
 //! - O10: no member logs an error that the page does not name.
 //! - O11: no shipped alert fires that the page does not name.
 //! - O12: every command of the page succeeds.

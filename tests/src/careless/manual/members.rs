@@ -114,9 +114,11 @@ pub(super) fn lose_pages(operator: &mut Operator) -> Result<()> {
     operator.try_start(&followers)?;
     operator.site.start(leader)?;
     operator.site.must_serve(leader)?;
-    // Its unit starts it again if it has given up.
+
+    // Its unit starts it again if it has given up. A repair copies all data, and may rebuild the database twice, so it
+    // can take much longer than a start.
     let serves = || operator.site.start(damaged).and_then(|()| operator.site.must_serve(damaged));
-    wait::blocking_within(MUST_MAX, serves).context("O9: the damaged member is not repaired")
+    wait::blocking_within(wait::SOON, serves).context("O9: the damaged member is not repaired")
 }
 
 pub(super) fn lose_identity(operator: &mut Operator) -> Result<()> {
