@@ -66,6 +66,23 @@ fn median(starts: &[Start]) -> Start {
     Start { bytes: of(starts, |it| it.bytes), rest: of(starts, |it| it.rest), took: of(starts, |it| it.took) }
 }
 
+/// Waits until the snapshots have reached `mib`. A snapshot gives way to other work, so on a busy machine only its
+/// progress has a time limit.
+async fn wait_for_snapshot(server: &Server, mib: u64) {
+    // The member may first remove what its interrupted snapshots have left.
+    let steps_max = 2 * mib;
+
+    for _ in 0..steps_max {
+        let before = DiskUse::of(server).snapshots;
+        if before >= mib * MIB {
+            return;
+        }
+
+        let has_progressed = |bytes: u64| bytes >= mib * MIB || bytes.abs_diff(before) >= MIB;
+        until("the snapshot makes progress", async || has_progressed(DiskUse::of(server).snapshots)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_use_stays_flat_over_many_restarts() {
     let (restarts, mib) = (size::scaled(20, 30), from_env("MECHI_DATA_MIB", size::fixed(0, 1_024)));
@@ -110,7 +127,9 @@ async fn disk_use_stays_flat_over_many_restarts() {
         let settled_max = (first.bytes + MIB).min(EMPTY_MIB * MIB);
         return until("disk use falls to that of the first starts", async || server.disk_bytes() <= settled_max).await;
     }
+
     // The restarts interrupt the snapshot of the data, so the first starts are a baseline only for the other files.
+    wait_for_snapshot(&server, mib).await;
     let bound = |percent: u64| (mib * percent / 100 + EMPTY_MIB) * MIB;
     until("the database and the snapshots each hold the data once, and the other files have not grown", async || {
         let used = DiskUse::of(&server);
