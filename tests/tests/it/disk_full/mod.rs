@@ -109,9 +109,12 @@ async fn a_log_on_a_small_disk_of_its_own_never_fills_it() {
     println!("a log on {LOG_DISK_MIB} MiB took {WRITTEN_MIB} MiB, {refused} puts were refused meanwhile");
     server.never_logged("the WAL waits for space");
 
-    // A snapshot may still be under way, and would then free old segments of the log.
-    disk.fill_at_rest();
-    until("growth is refused", async || client.put("small", "value").await.is_err()).await;
+    // A snapshot on the other disk can free old segments of the log at any time, so the filler must take those too.
+    until("growth is refused", async || {
+        disk.fill();
+        client.put("small", "value").await.is_err()
+    })
+    .await;
     server.log_with("the disk of --wal-dir is almost full");
     disk.remove_filler();
     until("growth returns", async || client.put("small", "value").await).await;
