@@ -154,11 +154,12 @@ pub const DIGEST_EVERY: u64 = 1_024;
 /// digests and no majority forms, they are considered split.
 pub const DIGESTS_KEPT_MAX: usize = 64;
 
-/// Bytes of applied entries kept in memory for a member that is installing a snapshot. Beyond this, the oldest entries
-/// are dropped, and the member needs a newer snapshot.
+/// Bytes of applied entries kept in memory for a member that awaits or installs a snapshot. Beyond this, the oldest
+/// entries are dropped, and the member needs a newer snapshot.
 pub const LOG_MEMORY_PINNED_BYTES_MAX: usize = 256 << 20;
 
-/// After offering a snapshot to a member, the leader keeps the entries that follow it for this many milliseconds.
+/// For this many milliseconds after a member has last asked for a snapshot or was offered one, the leader keeps the
+/// entries that follow that snapshot.
 pub const SNAPSHOT_PIN_MS: u64 = 120_000;
 
 /// Milliseconds after which a leader repeats its request for a snapshot that a follower needs.

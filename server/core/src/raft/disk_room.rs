@@ -436,6 +436,7 @@ impl Node {
                     if is_due && follower.would_gain_from(self.rooms.own.snapshot) {
                         follower.rescue = Rescue::Building(applied);
                         follower.next_rescue = MonoMillis(now.0 + RESCUE_ELECTION_TIMEOUTS * election_ms);
+                        self.pins.pin_while_building(*member, applied, now);
                         self.queued_effects.push(Effect::BuildSnapshot);
                     }
                 }

@@ -4,11 +4,11 @@
 //! Applied entries are dropped from the front to bound the memory. raft then treats them as compacted, and sends a
 //! snapshot to a member that needs them.
 
-use crate::types::{Index, Term};
+use crate::types::{Index, MemberId, Term};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
-use std::cell::Cell;
-use std::collections::VecDeque;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
 
 /// Bytes that an entry costs beside its data.
 const ENTRY_OVERHEAD_BYTES: usize = 48;
@@ -23,9 +23,9 @@ pub(super) struct Log {
     initial_state: RaftState,
     /// The last entry of the newest durable snapshot. Its index is 0 if there is none.
     snapshot: EntryId,
-    /// Whether raft has asked for a snapshot when no suitable one existed. It is a `Cell` because raft asks through
-    /// `&self`.
-    is_snapshot_needed: Cell<bool>,
+    /// The members for which raft has asked for a snapshot when no suitable one existed. It is a `RefCell` because raft
+    /// asks through `&self`.
+    awaiting_snapshot: RefCell<BTreeSet<MemberId>>,
 }
 
 /// Identifies an entry. Ids are ordered by index first.
@@ -49,14 +49,14 @@ impl Log {
             entries: entries.into(),
             initial_state: RaftState { hard_state, conf_state },
             snapshot: EntryId::default(),
-            is_snapshot_needed: Cell::new(false),
+            awaiting_snapshot: RefCell::default(),
         }
     }
 
     /// Notes a durable snapshot that ends with this entry.
     pub(super) fn snapshot_made(&mut self, index: Index, term: Term) {
         self.snapshot = self.snapshot.max(EntryId { index, term });
-        self.is_snapshot_needed.set(false);
+        self.awaiting_snapshot.get_mut().clear();
     }
 
     /// The index and term at which the newest durable snapshot ends; (0, 0) if there is none.
@@ -64,9 +64,9 @@ impl Log {
         (self.snapshot.index, self.snapshot.term)
     }
 
-    /// Whether raft has asked for a snapshot since the last call, and no suitable one existed.
-    pub(super) fn take_snapshot_needed(&self) -> bool {
-        self.is_snapshot_needed.take()
+    /// The members for which raft has asked for a snapshot since the last call, when no suitable one existed.
+    pub(super) fn take_awaiting_snapshot(&self) -> BTreeSet<MemberId> {
+        self.awaiting_snapshot.take()
     }
 
     /// The bytes that the entries take in memory.
@@ -193,10 +193,10 @@ impl Storage for Log {
 
     /// Returns index and term of the newest snapshot, if the log continues after it. Data and configuration stay empty:
     /// the receiver fetches the files, and its raft never sees this `Snapshot`.
-    fn snapshot(&self, _request_index: Index, _to: u64) -> Result<Snapshot> {
+    fn snapshot(&self, _request_index: Index, to: u64) -> Result<Snapshot> {
         let EntryId { index, term } = self.snapshot;
         if index == 0 || index < self.before.index {
-            self.is_snapshot_needed.set(true);
+            self.awaiting_snapshot.borrow_mut().insert(MemberId(to));
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
 
@@ -291,14 +291,18 @@ mod tests {
     #[test]
     fn a_snapshot_is_offered_only_if_the_log_continues_after_it() {
         let mut log = log((4, 2), &[(5, 2), (6, 3)]);
-        assert!(log.snapshot(0, 0).is_err() && log.take_snapshot_needed());
-        assert!(!log.take_snapshot_needed());
+        assert!(log.snapshot(0, 2).is_err() && log.snapshot(0, 3).is_err());
+        assert_eq!(log.take_awaiting_snapshot(), [MemberId(2), MemberId(3)].into());
+        assert!(log.take_awaiting_snapshot().is_empty());
+
         log.snapshot_made(3, 2);
-        assert!(log.snapshot(0, 0).is_err() && log.take_snapshot_needed(), "entry 4 is gone");
+        assert!(log.snapshot(0, 2).is_err(), "entry 4 is gone");
+        assert_eq!(log.take_awaiting_snapshot(), [MemberId(2)].into());
+
         log.snapshot_made(4, 2);
         log.snapshot_made(3, 2);
         let named = log.snapshot(0, 0).unwrap();
         assert_eq!((named.get_metadata().index, named.get_metadata().term), (4, 2));
-        assert!(!log.take_snapshot_needed());
+        assert!(log.take_awaiting_snapshot().is_empty());
     }
 }

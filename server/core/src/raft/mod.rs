@@ -315,9 +315,7 @@ impl Node {
         let outcome = self.writes.handle(&mut self.raw, effects);
         self.pin_offered_snapshots(&effects[first_new..]);
         self.waive_reserves_if_needed(&mut effects[first_new..]);
-        if self.raw.store().take_snapshot_needed() && self.pins.try_request_snapshot(self.now) {
-            effects.push(Effect::BuildSnapshot);
-        }
+        self.request_awaited_snapshot(effects);
 
         self.note_committed_change(&outcome.committed);
         self.give_up_stale_change(effects);

@@ -1,9 +1,10 @@
 //! Decides which applied entries stay in memory, and when to request a snapshot for a member that needs older entries.
 //!
 //! raft reads entries only from memory, so a follower whose next entry has been dropped needs a snapshot. Writes
-//! continue while that snapshot is sent. If the entries after it left memory meanwhile, the follower would need another
-//! snapshot at once, and under load this would repeat for ever. So each offered snapshot *pins* the entries after it,
-//! until its receiver has caught up or [`SNAPSHOT_PIN_MS`] have passed.
+//! continue while that snapshot is built and sent. If the entries after it left memory meanwhile, the follower would
+//! need another snapshot at once, and under load this would repeat for ever. So the leader *pins* those entries from the
+//! moment that the follower needs the snapshot. The pin ends when the follower has caught up, or [`SNAPSHOT_PIN_MS`]
+//! after it last asked for a snapshot or was offered one.
 
 use super::{Node, ready};
 use crate::effect::Effect;
@@ -40,6 +41,21 @@ impl Node {
         log.shrink(applied, LOG_MEMORY_PINNED_BYTES_MAX);
     }
 
+    /// Requests a snapshot if a follower awaits one, and pins the entries that will follow that snapshot.
+    pub(super) fn request_awaited_snapshot(&mut self, effects: &mut Vec<Effect>) {
+        let receivers = self.raw.store().take_awaiting_snapshot();
+        if receivers.is_empty() {
+            return;
+        }
+
+        for receiver in receivers {
+            self.pins.pin_while_building(receiver, self.raw.raft.raft_log.applied, self.now);
+        }
+        if self.pins.try_request_snapshot(self.now) {
+            effects.push(Effect::BuildSnapshot);
+        }
+    }
+
     /// Pins the entries after each snapshot that `effects` offer.
     pub(super) fn pin_offered_snapshots(&mut self, effects: &[Effect]) {
         for effect in effects {
@@ -68,6 +84,14 @@ impl Pins {
     /// Pins the entries after `index` for `receiver`, which is offered the snapshot that ends there.
     pub(super) fn pin(&mut self, receiver: MemberId, index: Index, now: MonoMillis) {
         self.by_receiver.insert(receiver, Pin { index, expires_at: MonoMillis(now.0 + SNAPSHOT_PIN_MS) });
+    }
+
+    /// Pins the entries after `applied` for `receiver`, whose snapshot will end there or later.
+    ///
+    /// An earlier pin is prolonged and keeps its index, because the snapshot may have been begun at that index.
+    pub(super) fn pin_while_building(&mut self, receiver: MemberId, applied: Index, now: MonoMillis) {
+        let index = self.by_receiver.get(&receiver).map_or(applied, |earlier| earlier.index);
+        self.pin(receiver, index, now);
     }
 
     /// Moves each pin to the last entry that its receiver has acknowledged, which `matched` returns.
@@ -118,6 +142,16 @@ mod tests {
         pins.pin(MemberId(3), 90, MonoMillis(6));
         assert_eq!(pins.oldest(MonoMillis(SNAPSHOT_PIN_MS)), Some(90));
         assert_eq!(pins.oldest(MonoMillis(SNAPSHOT_PIN_MS + 6)), None);
+    }
+
+    #[test]
+    fn a_pin_stays_in_place_for_as_long_as_its_receiver_awaits_the_snapshot() {
+        let mut pins = Pins::default();
+        pins.pin_while_building(MemberId(3), 50, MonoMillis(0));
+        pins.pin_while_building(MemberId(3), 90, MonoMillis(10));
+
+        assert_eq!(pins.oldest(MonoMillis(SNAPSHOT_PIN_MS)), Some(50));
+        assert_eq!(pins.oldest(MonoMillis(SNAPSHOT_PIN_MS + 10)), None);
     }
 
     #[test]
