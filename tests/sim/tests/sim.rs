@@ -107,6 +107,18 @@ fn a_run_with_tight_quotas_still_gets_enough_successful_operations() {
     assert_eq!(run(10_806_261_432_830, Keep::Nothing).failure, None);
 }
 
+/// In this seed, the leader's snapshots are slow, and it keeps only 512 bytes of entries for lagging members.
+#[test]
+fn a_run_ends_although_writes_go_on_while_snapshots_are_built_for_followers() {
+    assert_eq!(run(114_639_803_030_586, Keep::Nothing).failure, None);
+}
+
+/// The last membership change of this seed removes a member, which applies its own removal.
+#[test]
+fn a_run_adds_a_removed_member_again_before_it_probes_that_member() {
+    assert_eq!(run(114_639_803_030_796, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -196,8 +196,13 @@ fn wait_until(world: &mut World, interval: u64, rule: &str, condition: impl Fn(&
     Ok(())
 }
 
-/// All members follow one leader, have space for writes, and have applied the leader's whole log with the same digest.
+/// All members are in the configuration, follow one leader, have space for writes, and have applied the leader's whole
+/// log with the same digest.
 fn members_agree(world: &World) -> Condition {
+    if let Some(removed) = world.raft.removed_member(world.options.members) {
+        return Err(format!("{} is not a member", removed.0));
+    }
+
     let leaders: Vec<u64> = world.member_ids().filter(|id| world.nodes[id].is_established_leader()).collect();
     let [leader] = leaders[..] else { return Err(format!("the leaders are {leaders:?}")) };
     let last_index = world.nodes[&leader].process.as_ref().map_or(0, Process::last_index);

@@ -35,7 +35,7 @@ const SMALL_DISK_SLOWDOWN_MAX: u64 = 3;
 /// Runs a simulation to its end, or to its first violation.
 pub(crate) fn run(world: &mut World) -> Checked {
     run_load(world)?;
-    let mut has_enough_successes = is_success_rate_enough(&Stats::collect(world), 0);
+    let mut has_enough_successes = is_success_rate_enough(world);
     heal(world)?;
 
     handover::check_worst_case(world)?;
@@ -49,7 +49,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
     liveness::check_membership_changes(world)?;
 
     // The probes so far may have raised the success rate. The next phase provokes refusals on purpose.
-    has_enough_successes |= is_success_rate_enough(&Stats::collect(world), 0);
+    has_enough_successes |= is_success_rate_enough(world);
     if !world.options.disk_size_factors.is_empty() {
         full_disks::check_recovery(world)?;
     }
@@ -93,7 +93,7 @@ fn can_load_raise_success_rate(world: &World) -> bool {
     let outcomes = world.operations.iter().filter_map(|operation| operation.outcome.as_ref());
     let temporary_refusals = outcomes.filter(|outcome| is_temporary_refusal(outcome)).count() as u64;
 
-    !is_success_rate_enough(&stats, 0) && is_success_rate_enough(&stats, temporary_refusals)
+    !are_enough(stats.ok, stats.operations) && are_enough(stats.ok, stats.operations - temporary_refusals)
 }
 
 /// Stopped members start again, full disks get room, and the clients keep changing the quota rules.
@@ -105,8 +105,13 @@ fn is_temporary_refusal(outcome: &Outcome) -> bool {
     )
 }
 
-fn is_success_rate_enough(stats: &Stats, ignored_operations: u64) -> bool {
-    stats.ok * 100 >= (stats.operations - ignored_operations) * OK_PERCENT_MIN
+fn is_success_rate_enough(world: &World) -> bool {
+    let stats = Stats::collect(world);
+    are_enough(stats.ok, stats.operations)
+}
+
+fn are_enough(successes: u64, operations: u64) -> bool {
+    successes * 100 >= operations * OK_PERCENT_MIN
 }
 
 /// Ends all faults, and measures the time until the members agree.
