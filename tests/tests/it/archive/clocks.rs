@@ -73,13 +73,21 @@ async fn a_time_that_a_wrong_clock_blurs_is_refused_with_its_revisions() {
             last = client.put("/app/later", "1").await.expect("put");
             wanted = between_requests().await;
         }
-        source.proven(client.put("/app/good", "mistake").await.expect("put")).await;
+        let mistake = client.put("/app/good", "mistake").await.expect("put");
+        source.proven(mistake).await;
 
-        let range = format!("any revision from {good} to {last}");
-        is_refused(source.restore(&["--at", &wanted]), &range);
-        for from in [String::new(), format!(" --from {}", source.location)] {
-            server.mechictl(&format!("undo --prefix /app/ --yes --to {wanted}{from}")).fails_with(&range);
+        let range_to = |latest: i64| format!("any revision from {good} to {latest}:");
+        let undo = format!("undo --prefix /app/ --yes --to {wanted}");
+        server.mechictl(&undo).fails_with(&range_to(last));
+
+        // The leader dates an object of the backup before it collects the entries. So an object with the wrong date may
+        // contain the mistake, too.
+        let restored = source.restore(&["--at", &wanted]).expect_err("the time is unclear");
+        let undone = server.mechictl(&format!("{undo} --from {}", source.location)).result();
+        for refusal in [restored, undone.expect_err("the time is unclear")] {
+            assert!(refusal.contains(&range_to(last)) || refusal.contains(&range_to(mistake)), "{refusal}");
         }
+
         // Only the changes of other keys show that this one is misdated.
         if offset_ns > 0 {
             server.mechictl(&format!("undo /app/misdated --yes --to {wanted}")).fails_with("any revision from");
