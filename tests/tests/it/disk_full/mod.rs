@@ -112,7 +112,7 @@ async fn a_log_on_a_small_disk_of_its_own_never_fills_it() {
     // A snapshot on the other disk can free old segments of the log at any time, so the filler must take those too.
     until("growth is refused", async || {
         disk.fill();
-        client.put("small", "value").await.is_err()
+        client.put("small", "value").await.is_err_and(|status| status.code() == Code::ResourceExhausted)
     })
     .await;
     server.log_with("the disk of --wal-dir is almost full");
