@@ -119,6 +119,12 @@ fn a_run_adds_a_removed_member_again_before_it_probes_that_member() {
     assert_eq!(run(114_639_803_030_796, Keep::Nothing).failure, None);
 }
 
+/// In this seed, requests for snapshots make two nearly empty disks appear full while the run tries to fill them.
+#[test]
+fn a_run_fills_its_disks_with_data_before_another_program_takes_the_rest() {
+    assert_eq!(run(1_799_079_150_558_409, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -56,7 +56,10 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
     Ok(())
 }
 
-/// Writes through all members until they refuse every put of a round.
+/// Writes through all members until they refuse every put of a round, because their data has filled the disks.
+///
+/// A disk that only appears full does not count. It may hold so little data that deleting all of it frees less than the
+/// reserves, and the member is then right to refuse puts for as long as another program takes the rest.
 fn write_until_refused(world: &mut World, rng: &mut Rng) -> Checked {
     let puts_per_member = 1 + rng.below(3);
     for _ in 0..ROUNDS_MAX {
@@ -72,11 +75,23 @@ fn write_until_refused(world: &mut World, rng: &mut Rng) -> Checked {
         for op in puts {
             are_all_refused &= wait_for_outcome(world, op)? == Outcome::Refused(Error::NoSpace);
         }
-        if are_all_refused {
+        if !are_all_refused {
+            continue;
+        }
+
+        if !has_any_disk_appeared_full_lately(world) {
             return Ok(());
         }
+        world.run_for(world.options.election_us())?;
     }
     Err("V10: growth is never refused".into())
+}
+
+fn has_any_disk_appeared_full_lately(world: &World) -> bool {
+    world.processes().any(|(id, process)| {
+        let now = world.nodes[&id].clock.monotonic(world.now);
+        process.has_disk_appeared_full_lately(now)
+    })
 }
 
 /// Makes room as an operator would.

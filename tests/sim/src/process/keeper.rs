@@ -190,6 +190,13 @@ impl Process {
         self.keeper.is_short()
     }
 
+    /// Whether a request for a snapshot has made the disk appear full, and the cluster may still refuse growth for that.
+    pub(crate) fn has_disk_appeared_full_lately(&self, now: MonoMillis) -> bool {
+        let history = &self.keeper_history;
+        let aftermath_ms = self.options.election_us() / 1_000;
+        history.fillings > 0 && now.0 < history.full_until_ms + aftermath_ms
+    }
+
     /// Describes the keeper's unfinished work, if there is any.
     pub(crate) fn keeper_backlog(&self) -> Option<&'static str> {
         let mvcc = &self.state.mvcc;

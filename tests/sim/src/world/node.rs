@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 pub(crate) struct Node {
     pub(crate) machine: Machine,
-    pub(super) clock: Clock,
+    pub(crate) clock: Clock,
     /// `None` while the member is down.
     pub(crate) process: Option<Process>,
     /// A counter that grows with each start and each end of a process. Events carry it, so that the events of an
