@@ -125,6 +125,12 @@ fn a_run_fills_its_disks_with_data_before_another_program_takes_the_rest() {
     assert_eq!(run(1_799_079_150_558_409, Keep::Nothing).failure, None);
 }
 
+/// In this seed, a follower resumes, and gets the appends of two leaders before it writes anything.
+#[test]
+fn a_follower_may_acknowledge_entries_that_a_later_leader_has_replaced() {
+    assert_eq!(run(1_799_081_198_729_303, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

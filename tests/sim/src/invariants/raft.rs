@@ -143,6 +143,9 @@ impl RaftChecker {
             peer_message::APPEND if stored.term < term => {
                 Err(format!("R8: {from} leads in term {term} before that is durable"))
             }
+            // A later leader may replace acknowledged entries before they are written. Once its term is durable, the
+            // sender's disk is as if it had written them first, and the network had delayed the acknowledgement.
+            peer_message::APPEND_RESPONSE if stored.term > term => Ok(()),
             peer_message::APPEND_RESPONSE if !message.reject && message.index > durable.last_index() => Err(format!(
                 "R6: {from} acknowledges entry {} while its durable log ends at {}",
                 message.index,
