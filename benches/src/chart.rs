@@ -18,9 +18,9 @@ const GROUPS: [Group; 3] = [
         heading: "Speed",
         figures: [
             ("put_3", "Writes per second"),
-            ("txn_3", "Guarded writes per second"),
             ("get_3", "Reads per second"),
             ("watch", "Watch events per second"),
+            ("list_1m", "Listing a million keys"),
         ],
     },
     Group {
@@ -28,8 +28,8 @@ const GROUPS: [Group; 3] = [
         figures: [
             ("lone_put_3_p50", "A single write, median"),
             ("half_load_p99", "A write under load, p99"),
-            ("list_1m", "Listing a million keys"),
             ("restart_1g", "Restart with 1 GiB"),
+            ("objects_cold_list", "First list of all pods after a restart"),
         ],
     },
     Group {
