@@ -158,8 +158,8 @@ pub const DIGESTS_KEPT_MAX: usize = 64;
 /// entries are dropped, and the member needs a newer snapshot.
 pub const LOG_MEMORY_PINNED_BYTES_MAX: usize = 256 << 20;
 
-/// For this many milliseconds after a member has last asked for a snapshot or was offered one, the leader keeps the
-/// entries that follow that snapshot.
+/// For this many milliseconds after a member was last found waiting for a snapshot or was offered one, the leader keeps
+/// the entries that follow that snapshot.
 pub const SNAPSHOT_PIN_MS: u64 = 120_000;
 
 /// Milliseconds after which a leader repeats its request for a snapshot that a follower needs.

@@ -2,9 +2,9 @@
 //!
 //! raft reads entries only from memory, so a follower whose next entry has been dropped needs a snapshot. Writes
 //! continue while that snapshot is built and sent. If the entries after it left memory meanwhile, the follower would
-//! need another snapshot at once, and under load this would repeat for ever. So the leader *pins* those entries from the
-//! moment that the follower needs the snapshot. The pin ends when the follower has caught up, or [`SNAPSHOT_PIN_MS`]
-//! after it last asked for a snapshot or was offered one.
+//! need another snapshot at once, and under load this would repeat for ever. So the leader *pins* those entries from
+//! the moment that the follower needs the snapshot. The pin ends when the follower has caught up, or
+//! [`SNAPSHOT_PIN_MS`] after it was last found waiting for a snapshot or was offered one.
 
 use super::{Node, ready};
 use crate::effect::Effect;

@@ -190,7 +190,7 @@ impl Process {
         self.keeper.is_short()
     }
 
-    /// Whether a request for a snapshot has made the disk appear full, and the cluster may still refuse growth for that.
+    /// Whether a request for a snapshot has made the disk appear full so recently that growth may still be refused.
     pub(crate) fn has_disk_appeared_full_lately(&self, now: MonoMillis) -> bool {
         let history = &self.keeper_history;
         let aftermath_ms = self.options.election_us() / 1_000;
