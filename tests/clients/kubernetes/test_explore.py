@@ -170,6 +170,13 @@ def test_seeds_run_side_by_side_and_the_lowest_one_that_fails_is_reported(tmp_pa
         ("--explore --junit letter -- true", 1, "would overwrite letter"),
         ("--explore --ignore 'pods/*' -- true", 1, "--ignore needs"),
         ("--explore --seeds 2 -- true", 2, "cannot be used with"),
+        ("--explore --faults-to faults -- true", 2, "cannot be used with '--faults-to"),
+        ("--seeds 2 --time 1m -- true", 2, "'--time <DURATION>' cannot be used with"),
+        ("--seeds 2 --runs 1 -- true", 2, "'--runs <COUNT>' cannot be used with"),
+        ("--seed 2 --report out -- true", 2, "'--report <FOLDER>' cannot be used with"),
+        ("--replay letter --time 1m -- true", 2, "cannot be used with '--time"),
+        ("--replay letter --junit out.xml -- true", 2, "cannot be used with '--junit"),
+        ("--replay letter --faults stall -- true", 2, "cannot be used with '--faults"),
     ],
 )
 def test_a_search_that_tests_nothing_fails_with_the_reason(tmp_path: Path, flags: str, code: int, text: str) -> None:

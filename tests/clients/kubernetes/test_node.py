@@ -51,6 +51,8 @@ def test_all_that_is_missing_is_in_one_list_and_nothing_is_written(tmp_path, com
         ("--service-network 8.8.0.0/16", "a private /16"),
         ("--advertise-address 192.168.77.1", "--listen"),
         ("--listen :0 --advertise-address 0.0.0.0", "that other machines can reach"),
+        ("--listen 127.0.0.1:0 --advertise-address 192.168.77.1 --client-ca ca.crt", "cannot be used with"),
+        ("--listen 127.0.0.1:0 --advertise-address 192.168.77.1 --tls-key api.key", "cannot be used with"),
         ("--node-name one", "--real-node"),
     ],
 )

@@ -9,6 +9,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+// Clap drops a `requires` if the required flag conflicts with one that is given. So a flag that would then be ignored
+// also names those conflicts itself.
 #[derive(clap::Args, Debug)]
 #[command(group = clap::ArgGroup::new("seeded").args(["seed", "seeds"]).multiple(true))]
 #[command(group = clap::ArgGroup::new("search").args(["seed", "seeds", "explore"]).multiple(true))]
@@ -19,18 +21,20 @@ pub struct Test {
     pub(super) explore: bool,
     /// --explore starts no further fault after this time [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "explore")]
+    #[arg(conflicts_with_all = ["seeded", "replay"])]
     pub(super) time: Option<Duration>,
     /// --explore tries at most so many faults and pairs
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..), requires = "explore")]
+    #[arg(conflicts_with_all = ["seeded", "replay"])]
     pub(super) runs: Option<u32>,
     /// --explore stops at the first bug
     #[arg(long, requires = "explore")]
     pub(super) fail_fast: bool,
     /// Where --explore writes its findings [default: mechi-report]
-    #[arg(long, value_name = "FOLDER", requires = "explore")]
+    #[arg(long, value_name = "FOLDER", requires = "explore", conflicts_with_all = ["seeded", "replay"])]
     pub(super) report: Option<PathBuf>,
     /// Writes the verdict as JUnit XML [default with --explore: junit.xml in --report]
-    #[arg(long, value_name = "FILE", requires = "search")]
+    #[arg(long, value_name = "FILE", requires = "search", conflicts_with = "replay")]
     pub(super) junit: Option<PathBuf>,
     /// Runs at a time [default: twice the processors with --explore, otherwise 1]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=JOBS_MAX), requires = "search")]
@@ -42,7 +46,7 @@ pub struct Test {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) seeds: Option<u32>,
     /// The kinds of faults that --explore and seeds inject
-    #[arg(long, value_enum, value_delimiter = ',', requires = "search")]
+    #[arg(long, value_enum, value_delimiter = ',', requires = "search", conflicts_with = "replay")]
     pub(super) faults: Vec<Kind>,
     /// Injects the faults in this file, which a failed run wrote
     #[arg(long, value_name = "FILE", conflicts_with = "search")]
@@ -54,7 +58,7 @@ pub struct Test {
     #[arg(long, requires = "confirm_on")]
     pub(super) yes: bool,
     /// Where a failed seed writes its faults [default: mechi-faults-SEED.jsonl]
-    #[arg(long, value_name = "FILE", requires = "seeded")]
+    #[arg(long, value_name = "FILE", requires = "seeded", conflicts_with_all = ["explore", "replay"])]
     pub(super) faults_to: Option<PathBuf>,
     /// Keeps all faults of a failed seed, instead of running the command again to find those that matter
     #[arg(long, requires = "seeded")]

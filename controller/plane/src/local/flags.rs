@@ -38,7 +38,8 @@ impl Nodes {
 pub(crate) struct Addresses {
     /// Address at which other machines reach the API. With it, --listen takes any address, and the API's certificate
     /// comes from the cluster's own CA
-    #[arg(long, value_name = "IP", requires = "listen", conflicts_with = "tls_cert", value_parser = routable)]
+    #[arg(long, value_name = "IP", requires = "listen", value_parser = routable)]
+    #[arg(conflicts_with_all = ["tls_cert", "tls_key", "client_ca"])]
     pub(super) advertise_address: Option<IpAddr>,
     /// The /16 of a new cluster's Services. Real nodes must not use it for anything else [default: 10.0.0.0/16]
     #[arg(long, value_name = "NETWORK", value_parser = Network::parse_for_services)]
