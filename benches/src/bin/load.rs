@@ -109,6 +109,8 @@ fn main() -> Result<()> {
             run(&options, GuardedTxns::new(0, clients, value_bytes))?
         }
         Kind::Lease => {
+            ensure!(options.rate.is_none(), "keep-alives have no open loop, and take no --rate");
+
             let streams = (options.shape.connections, options.shape.streams);
             keep_alives(&options.endpoints[0], streams, (WARM, options.seconds), &|| cpu(&options))?
         }

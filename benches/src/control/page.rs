@@ -5,14 +5,21 @@ use crate::results::{Results, median};
 use crate::table::number;
 use std::fmt::Write as _;
 
+const LEGEND: &str = "\
+The first two items quote each program's `--version`; Mechi also prints the version of etcd with which it is compatible.
+`benches/README.md` describes each scenario.
+
+A figure that was measured more than once is the median, with the lowest and the highest value in brackets. A rate is
+followed by the CPU time per pod: that of the store's members, plus that of all `mechi-control` processes.
+";
+
 /// The page, in Markdown.
 pub fn page(results: &Results) -> String {
     let loads = || results.runs.iter().map(|run| run.load_average[0]);
     let (least, most) = (loads().fold(f64::INFINITY, f64::min), loads().fold(0.0, f64::max));
     let mut text = format!(
         "# The control plane on Mechi and on etcd\n\n`{}`, {}; {}; commit {}\n\n- etcd: {}\n- Mechi: {}\n\
-         - load average before a run: {least:.1} to {most:.1}\n\nMedian (least to most) over all rounds. Beside a throughput: CPU in µs of one pod, of all servers and of \
-         all `mechi-control` processes.\n\n\
+         - load average before a run: {least:.1} to {most:.1}\n\n{LEGEND}\n\
          | figure | members | etcd | Mechi |\n| --- | --- | --- | --- |\n",
         results.command, results.date, results.machine, results.commit, results.etcd, results.mechi
     );
@@ -35,7 +42,12 @@ fn cell(results: &Results, metric: &str, server: &str) -> String {
     let values = || samples.iter().map(|sample| sample.value);
     let Some(middle) = median(values()) else { return String::new() };
     let (least, most) = (values().fold(f64::INFINITY, f64::min), values().fold(0.0, f64::max));
-    let mut text = format!("{} ({} to {})", number(middle), number(least), number(most));
+
+    let mut text = number(middle);
+    if samples.len() > 1 {
+        write!(text, " ({} to {})", number(least), number(most)).expect("writing to a string cannot fail");
+    }
+
     let cpu = [
         median(samples.iter().filter_map(|sample| sample.server_us)),
         median(samples.iter().filter_map(|sample| sample.client_us)),

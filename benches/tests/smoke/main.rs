@@ -99,6 +99,7 @@ fn bench_load_refuses_objects_for_a_store_with_keys_and_figures_that_it_cannot_m
     let refusals = [
         ("--work objects --keys 1", "has 1 keys"),
         ("--work objects --keys 1 --rate 5", "objects take no"),
+        ("--work lease --rate 5", "take no --rate"),
         ("--work objects --keys 200001", "at most 200000 pods"),
         ("--pids 4294967295", "process 4294967295"),
     ];
