@@ -39,7 +39,7 @@ const ABLATIONS: &[Ablation] = &[
     Ablation {
         name: "ReplicaSet: the versions of the remaining pods, when it deletes others",
         rules: &["surplus", "S6"],
-        why: "a surplus is deleted twice",
+        why: "two controllers each delete surplus pods, but different ones, so too few remain",
         without: Without::Guard(|part| part.is("replicaset", "seen", Kind::Pod) && !part.writes()),
     },
     Ablation {
@@ -87,19 +87,19 @@ const ABLATIONS: &[Ablation] = &[
     Ablation {
         name: "Namespace: its own version, when it creates the default ServiceAccount",
         rules: &["S4"],
-        why: "an account is created in a terminating namespace, and returns with the next one of that name",
+        why: "the account outlives its terminating namespace, and a new namespace of that name inherits it",
         without: Without::Guard(|part| part.is("namespace", "seen", Kind::Namespace) && !part.writes()),
     },
     Ablation {
         name: "Garbage collector: the version of an object that it deletes",
         rules: &["S1", "S4", "S7"],
-        why: "an old state is written, terminating",
+        why: "an old state of the object is written, marked as terminating",
         without: Without::Guard(|part| part.guards("collector", "seen") && is_garbage(part)),
     },
     Ablation {
         name: "Garbage collector: the versions of an owner and the dependents that it orphans",
         rules: &["S1", "S4", "S7", "S8"],
-        why: "an old state is written, without its owner",
+        why: "an old state of a dependent is written, with the reference to its owner removed",
         without: Without::Guard(|part| part.guards("collector", "seen") && !is_garbage(part)),
     },
     Ablation {

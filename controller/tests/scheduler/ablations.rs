@@ -52,7 +52,7 @@ const ABLATIONS: &[Ablation] = &[
     Ablation {
         name: "Scheduler: the list after an election",
         rules: &[],
-        why: "a bind that does not know of the former leader's is refused by the node's allocation version",
+        why: "if the new leader misses a bind of the former one, the node's allocation version stops its bind",
         without: Without::Step("list"),
     },
 ];

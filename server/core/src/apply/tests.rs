@@ -445,7 +445,7 @@ fn configured(script: &mut Script, steps: &[Step], author: AnswerTo, id: u64) ->
 }
 
 /// The configuration is part of the state, and its change answers the author. No other source counts: neither a second
-/// store (etcd 17450) nor the flags of a later start.
+/// store (etcd 13196) nor the flags of a later start.
 #[test]
 fn reg_member_single_source() {
     let member = |id| pb::Member { id, ..Default::default() };
