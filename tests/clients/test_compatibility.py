@@ -22,8 +22,9 @@ PAGE = TOP / "docs/reference/compatibility.md"
 HEAD = f"""\
 # Compatibility with etcd
 
-This page lists every [RPC](#rpcs), [field](#fields), [flag](#flags), [command](#commands) and [metric](#metrics)
-of etcd {etcd.VERSION}, with its state in Mechi.
+This page lists the [RPCs](#rpcs), [fields](#fields), [flags](#flags), [commands](#commands) and [metrics](#metrics)
+of etcd {etcd.VERSION}, each with its state in Mechi. The flags are those that `etcd --help` lists. `--config-file`,
+`--version` and `--help` have no rows, but Mechi has them too. A flag with *no effect* is accepted and ignored.
 [Differences](differences.md) describes where Mechi behaves differently on purpose.
 
 A row says *works* only if it names a test. `./test --full` fails unless that test has run and passed. Rows that link to
