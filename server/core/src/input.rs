@@ -28,6 +28,9 @@ pub struct Room {
     pub is_short: bool,
     /// All the disk space that the member could still use, including the reserves.
     pub usable: u64,
+    /// The disk space that a peer's snapshot could take. That snapshot replaces the unflushed changes, so this includes
+    /// the space that `usable` sets aside for their flush.
+    pub installable: u64,
     /// The size of a snapshot of the member's data.
     pub snapshot: u64,
 }
@@ -35,7 +38,14 @@ pub struct Room {
 impl Default for Room {
     /// Room without a limit.
     fn default() -> Self {
-        Self { writable: u64::MAX, growth: u64::MAX, is_short: false, usable: u64::MAX, snapshot: 0 }
+        Self {
+            writable: u64::MAX,
+            growth: u64::MAX,
+            is_short: false,
+            usable: u64::MAX,
+            installable: u64::MAX,
+            snapshot: 0,
+        }
     }
 }
 

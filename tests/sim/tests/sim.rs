@@ -131,6 +131,12 @@ fn a_follower_may_acknowledge_entries_that_a_later_leader_has_replaced() {
     assert_eq!(run(1_799_081_198_729_303, Keep::Nothing).failure, None);
 }
 
+/// In this seed, another program fills a follower's disk, and the follower's ballast is too small for its next flush.
+#[test]
+fn a_follower_that_cannot_flush_is_rescued_with_a_snapshot() {
+    assert_eq!(run(1_799_091_430_437_159, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

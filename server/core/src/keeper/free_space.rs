@@ -108,6 +108,8 @@ pub(super) struct Headroom {
     growth_bytes: u64,
     /// The space that would be free after the next flush, if the whole ballast were released.
     usable_bytes: u64,
+    /// The space that would be free without that flush.
+    installable_bytes: u64,
     /// The size of a whole snapshot.
     snapshot_bytes: u64,
 }
@@ -138,7 +140,7 @@ impl<D: Disk> Keeper<D> {
         let usable = headroom.usable_bytes;
         let growth = if is_short { 0 } else { headroom.growth_bytes / DISK_COPIES };
         let writable = if is_short { self.writable_while_short(headroom, is_reclaiming) } else { growth };
-        Room { writable, growth, is_short, usable, snapshot }
+        Room { writable, growth, is_short, usable, installable: headroom.installable_bytes, snapshot }
     }
 
     /// The bytes of deletes and other entries without growth that a short member may append.
@@ -187,6 +189,7 @@ impl<D: Disk> Keeper<D> {
             pressure: self.pressure(growth_bytes, room_after_snapshot.min(wal_disk_growth), snapshot_bytes),
             growth_bytes,
             usable_bytes: available_bytes.saturating_sub(flush_bytes + self.policy.store_spare_bytes),
+            installable_bytes: available_bytes.saturating_sub(self.policy.store_spare_bytes),
             snapshot_bytes,
         }
     }

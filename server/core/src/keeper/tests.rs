@@ -176,6 +176,18 @@ fn files_for_operators_are_deleted_if_the_disk_fills_during_a_step() {
 }
 
 #[test]
+fn changes_that_are_too_large_to_flush_leave_the_ballast_to_a_peers_snapshot() {
+    let (member, mut keeper) = start(0);
+    let ballast_bytes = Policy::default().store_spare_bytes + MIB;
+    member.ballast_bytes.set(ballast_bytes);
+    member.apply(|mvcc| mvcc.write().put(b"key", &vec![7; MIB as usize], 0));
+    member.step(&mut keeper);
+
+    let room = member.room.get();
+    assert_eq!((room.is_short, room.usable, room.installable), (true, 0, MIB));
+}
+
+#[test]
 fn a_flush_that_meets_a_full_disk_gets_the_last_of_the_ballast() {
     let (member, mut keeper) = start(AMPLE_BYTES);
     member.put();

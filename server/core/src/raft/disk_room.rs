@@ -83,7 +83,7 @@ struct Follower {
     reported_at: MonoMillis,
     /// The value of [`Leading::appended`] up to which it has room; `None` if it is short.
     limit: Option<u64>,
-    /// See [`Room::usable`].
+    /// Its [`Room::usable`], or its [`Room::installable`] if it is short.
     usable: u64,
     /// Its last entry.
     matched: Index,
@@ -192,6 +192,7 @@ impl Node {
 
         rooms.grace_bytes = rooms.grace_bytes.saturating_sub(growth);
         rooms.own.usable -= disk_bytes;
+        rooms.own.installable = rooms.own.installable.saturating_sub(disk_bytes);
 
         // The leader's commit index never passes a follower that keeps up, whether or not the quorum needs it. So the
         // wait begins anew, unless the leader has said that no quorum has room.
@@ -223,8 +224,9 @@ impl Node {
             match message.get_msg_type() {
                 MessageType::MsgHeartbeat if is_quorum_short => message.reject_hint = SHORT,
                 MessageType::MsgHeartbeatResponse if own.growth < RAFT_NUMBER_MAX - GROWTH_BASE => {
+                    let usable = if own.is_short { own.installable } else { own.usable };
                     message.reject_hint = if own.is_short { SHORT } else { GROWTH_BASE + own.growth };
-                    message.index = own.usable.min(RAFT_NUMBER_MAX);
+                    message.index = usable.min(RAFT_NUMBER_MAX);
                 }
                 _ => {}
             }

@@ -178,7 +178,7 @@ impl Net {
 
     /// Lets a member's keeper report that it is short of room, and has `usable` bytes of reserves.
     pub(crate) fn set_short(&mut self, id: u64, usable: u64) {
-        self.replica(id).set_room(Room { growth: 0, is_short: true, usable, ..Room::default() });
+        self.replica(id).set_room(Room { growth: 0, is_short: true, usable, installable: usable, ..Room::default() });
     }
 
     /// Lets a member's keeper report that its disk sets no limit.
