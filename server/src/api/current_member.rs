@@ -169,6 +169,7 @@ impl CurrentMember {
         let for_status = self.clone();
         let for_read = self.clone();
         let for_starting = self.clone();
+        let for_serving = self.clone();
         let for_members = self.clone();
         let for_cluster = self.clone();
         let for_progress = self.clone();
@@ -177,6 +178,7 @@ impl CurrentMember {
             status: Arc::new(move || for_status.handle().map(|handle| handle.status()).unwrap_or_default()),
             read: Arc::new(move |is_serializable| for_read.check_read(is_serializable)),
             is_starting: Arc::new(move || for_starting.is_starting()),
+            serves_clients: Arc::new(move || for_serving.server().is_some()),
             members: Arc::new(move || for_members.members()),
             cluster: Arc::new(move || for_cluster.cluster_info()),
             reached: Arc::new(move |member_id| for_progress.progress_of(member_id)),

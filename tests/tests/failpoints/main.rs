@@ -2,6 +2,7 @@
 //! during the transfer of a snapshot. `jepsen run --nemesis failpoint` runs all failpoints under load.
 
 mod generations;
+mod probes;
 mod store;
 mod takeover;
 

@@ -17,6 +17,9 @@ use http::Method;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::AlarmType;
 
+/// The reason for a failed check before the member serves clients.
+const STARTING: &str = "the member is starting";
+
 /// A probe of Kubernetes.
 #[derive(Clone, Copy)]
 struct Probe {
@@ -135,7 +138,7 @@ async fn check_health(member: &Member, excluded_alarms: &[&str], consistency: Co
     check_read(member, consistency).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
-/// Reads one key. Fails without trying if the disk hangs.
+/// Reads one key. Fails without trying if the disk hangs. A linearizable read also fails until clients are served.
 async fn check_read(member: &Member, consistency: Consistency) -> Result<(), String> {
     if let Some(reason) = (member.status)().hung_disk {
         return Err(reason);
@@ -143,9 +146,15 @@ async fn check_read(member: &Member, consistency: Consistency) -> Result<(), Str
 
     let is_serializable = consistency == Consistency::Serializable;
     (member.read)(is_serializable).await.map_err(|error| match error {
-        Error::Stopped if (member.is_starting)() => "the member is starting".into(),
+        Error::Stopped if (member.is_starting)() => STARTING.into(),
         error => error.to_string(),
-    })
+    })?;
+
+    // A member that has a quorum may still be publishing its URLs, or waiting for its promotion.
+    if !is_serializable && !(member.serves_clients)() {
+        return Err(STARTING.into());
+    }
+    Ok(())
 }
 
 /// Serves a probe. If the path names a check, only that check runs. Otherwise all checks run, except those that the

@@ -49,6 +49,8 @@ pub struct Member {
     pub read: Arc<dyn Fn(bool) -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
     /// Whether the member is still reading its data, or waiting for its peers.
     pub is_starting: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Whether clients are served. That begins some time after the member's first read can succeed.
+    pub serves_clients: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Returns the cluster's members. Fails while they are not known.
     pub members: Arc<dyn Fn() -> Result<Vec<pb::Member>, Error> + Send + Sync>,
     /// Returns the information about the cluster that peers request. Fails while it is not known.

@@ -35,6 +35,7 @@ impl From<Fake> for Member {
             read: Arc::new(read),
             members: Arc::new(members),
             is_starting: Arc::new(|| false),
+            serves_clients: Arc::new(|| true),
             cluster: Arc::new(|| Ok(ClusterInfo { cluster_id: 9, ..ClusterInfo::default() })),
             reached: Arc::new(|_| Box::pin(async { Err(Error::NotLeader) })),
         }
