@@ -137,6 +137,12 @@ fn a_follower_that_cannot_flush_is_rescued_with_a_snapshot() {
     assert_eq!(run(1_799_091_430_437_159, Keep::Nothing).failure, None);
 }
 
+/// In this seed, the members resend puts that have timed out, and so fill the disks again after the probes have passed.
+#[test]
+fn a_run_deletes_late_puts_before_it_expects_room_on_every_disk() {
+    assert_eq!(run(1_799_092_041_129_089, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -9,6 +9,7 @@
 
 use super::staging::wait_for_outcome;
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
+use crate::tested_core::limits::REQUEST_TIMEOUT_MS;
 use crate::tested_core::outcome::Error;
 use crate::violation::Checked;
 use crate::world::{Exit, World};
@@ -28,7 +29,10 @@ const DEADLINE_ELECTION_TIMEOUTS: u64 = 30;
 
 pub(super) fn check_recovery(world: &mut World) -> Checked {
     let mut rng = Rng::new(world.options.seed ^ 0x6f76_6572_666c_6f77);
+    let first_put = world.next_op();
     write_until_refused(world, &mut rng)?;
+    let has_put_timed_out =
+        (first_put..world.next_op()).any(|op| world.operation(op).outcome == Some(Outcome::Unknown));
 
     if rng.chance(60) {
         for node in world.nodes.values() {
@@ -52,6 +56,22 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
 
     for node in world.nodes.values() {
         node.machine.space.remove_foreign_files(&node.machine.disk);
+    }
+    if has_put_timed_out {
+        delete_late_puts(world)?;
+    }
+    Ok(())
+}
+
+/// A member waits longer than the simulated clients, so it may resend their puts even after the cluster has recovered.
+/// Waits until the members have given up, and deletes what those puts have written. Later phases need room for writes.
+fn delete_late_puts(world: &mut World) -> Checked {
+    let slowest_millisecond_us = 1_000 + world.options.skew_ppm_max().div_ceil(1_000);
+    world.run_for(REQUEST_TIMEOUT_MS * slowest_millisecond_us + 3 * world.options.election_us())?;
+
+    if has_late_put(world)? {
+        delete_and_compact(world)?;
+        put_through_each_member(world)?;
     }
     Ok(())
 }
