@@ -143,6 +143,12 @@ fn a_run_deletes_late_puts_before_it_expects_room_on_every_disk() {
     assert_eq!(run(1_799_092_041_129_089, Keep::Nothing).failure, None);
 }
 
+/// The only kind of fault in this seed is a full disk, and fewer than one in four of those affects its member.
+#[test]
+fn a_run_whose_faults_are_rarely_effective_gets_enough_of_them_in_time() {
+    assert_eq!(run(1_799_092_219_156_273, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

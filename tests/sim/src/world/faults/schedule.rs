@@ -119,11 +119,15 @@ impl FaultSchedule {
     ///
     /// Some runs enable kinds that cannot affect them, such as a full disk under frequent snapshots. After
     /// [`RANDOM_KINDS_MAX`] faults, we therefore choose the kind that was effective most often, so that the run still
-    /// gets enough effective faults. If there is none, we choose a kill.
+    /// gets enough effective faults. We choose a kill if there is none, and after [`MANY_DRAWS`], since even that kind
+    /// may rarely be effective.
     fn draw_kind(&mut self) -> FaultKind {
         let random = *self.rng.pick(&self.weighted_kinds);
         if self.next_number() <= RANDOM_KINDS_MAX {
             return random;
+        }
+        if self.next_number() > MANY_DRAWS {
+            return FaultKind::Kill;
         }
 
         // An ambush takes effect too rarely, since it needs a lease to expire meanwhile.
