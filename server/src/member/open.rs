@@ -332,7 +332,7 @@ impl Parts<'_> {
             self.boot,
             position,
             &surroundings.reopen,
-            bootstrap.members.clone(),
+            bootstrap.known_founders(),
         );
 
         let progress = self.progress.clone();

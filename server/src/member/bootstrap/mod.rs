@@ -52,8 +52,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Bootstrap {
     /// This member's and its cluster's ids.
     pub identity: Identity,
-    /// The cluster's first members, sorted by id, with peer URLs but without names. The list is empty if neither the
-    /// data directory nor the flags provide it. It is needed only until the cluster applies its first entry.
+    /// The members at this member's first start: a founder has the founders, sorted by id and without names, and a
+    /// member that joined has the list that it joined. The list is empty if neither the data directory nor the flags
+    /// provide it.
     pub members: Vec<pb::Member>,
 }
 
@@ -248,6 +249,13 @@ impl Bootstrap {
         let is_known = |id| state.members.contains_key(id) || state.members_removed.contains(id);
         let not_yet_known = self.members.iter().filter(move |member| !is_known(&member.id));
         not_yet_known.chain(state.members.values()).filter(|member| member.id != self.identity.member_id)
+    }
+
+    /// The cluster's founders, with their first peer URLs. The list is empty if this member joined later, since it has
+    /// never seen those URLs.
+    pub(super) fn known_founders(&self) -> Vec<pb::Member> {
+        let is_founder = self.identity.voters.contains(&self.identity.member_id);
+        if is_founder { self.members.clone() } else { Vec::new() }
     }
 
     /// The other first members.

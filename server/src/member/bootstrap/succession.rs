@@ -27,25 +27,24 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::Predecessor;
 
 /// Returns the fence: the clusters that this cluster has replaced, and the addresses to call in order to stop their
-/// members. Returns `None` if this cluster has no predecessor.
+/// members. Returns `None` if this cluster has no predecessor. `founders` comes from [`Bootstrap::known_founders`].
 pub(crate) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
-    if state.predecessors.is_empty() {
-        return None;
-    }
+    let newest = state.predecessors.last()?;
 
     let current_urls: Vec<Url> = state.members.values().flat_map(listed_urls).collect();
     let founder_urls: Vec<Url> = founders.iter().flat_map(listed_urls).collect();
 
-    let mut addresses = Vec::new();
-    for old in &state.predecessors {
-        // An imported cluster replaces its source only if it was founded at one of the source's addresses. Later
-        // members are ignored: an independent copy may reuse an address that its source has given up, and must not stop
-        // the source then.
-        let was_imported_in_place = old.is_imported && had_any_url(old, &founder_urls);
-        if !is_recent_recovery(old) && !was_imported_in_place {
-            continue;
-        }
+    let mut called: Vec<&Predecessor> = state.predecessors.iter().filter(|old| is_recent_recovery(old)).collect();
 
+    // An imported cluster replaces its source only if it was founded at one of the source's addresses. Later members
+    // are ignored, and so is the founder of a later recovery: an independent copy may reuse an address that its source
+    // has given up, and must not stop the source then.
+    if newest.is_imported && had_any_url(newest, &founder_urls) {
+        called.push(newest);
+    }
+
+    let mut addresses = Vec::new();
+    for old in called {
         for (member, urls) in members_with_free_urls(old, &current_urls) {
             addresses.extend(urls.into_iter().map(|url| (MemberId(member.id), url)));
         }

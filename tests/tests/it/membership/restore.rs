@@ -96,3 +96,32 @@ fn a_backup_that_is_restored_at_other_addresses_serves_beside_its_source() {
     start(&mut site, &[0]);
     assert!([0, 1, 2].iter().all(|n| put(&site, *n, "b") != copy));
 }
+
+#[test]
+fn a_copy_that_later_takes_an_address_that_its_source_has_given_up_does_not_stop_the_source() {
+    let (mut site, backup) = saved();
+    restore(&site, 3, &backup, &[3]);
+    site.machines[3].cluster = site.initial_cluster(&[3]);
+    start(&mut site, &[3]);
+    let source = put(&site, 0, "a");
+
+    site.mechictl(0, &["member", "remove", "m2"]).ok();
+    ends_with(&site, 2, "was removed from its cluster");
+    site.grow(3, 2).expect("it joins the copy");
+
+    // A member makes its first calls to old addresses when it opens, before it serves.
+    kill(&site, &[2]);
+    start(&mut site, &[2]);
+    assert_ne!(put(&site, 2, "joined"), source);
+    assert_eq!([put(&site, 0, "b"), put(&site, 1, "b")], [source; 2]);
+
+    // A recovery makes that member a founder.
+    kill(&site, &[2, 3]);
+    site.mechi(&["recover", "--new-cluster"], &site.unit_flags(2)).ok();
+    start(&mut site, &[2]);
+    put(&site, 2, "recovered");
+    kill(&site, &[2]);
+    start(&mut site, &[2]);
+    assert_ne!(put(&site, 2, "restarted"), source);
+    assert_eq!([put(&site, 0, "c"), put(&site, 1, "c")], [source; 2]);
+}
