@@ -149,6 +149,12 @@ fn a_run_whose_faults_are_rarely_effective_gets_enough_of_them_in_time() {
     assert_eq!(run(1_799_092_219_156_273, Keep::Nothing).failure, None);
 }
 
+/// In this seed, a peer asks for a snapshot while the leader's keeper gets no CPU.
+#[test]
+fn a_starved_keeper_is_not_blamed_for_the_growth_of_the_index() {
+    assert_eq!(run(1_799_093_678_896_718, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -32,6 +32,8 @@ const FILLINGS_MAX: u32 = 5;
 pub(super) struct KeeperHistory {
     /// The keeper's clock at the end of the last call.
     time: Duration,
+    /// The keeper's clock at the end of its last step. Other calls, such as a request for a snapshot, do not sweep.
+    stepped_at: Duration,
     /// A peer needs a snapshot that reaches this index.
     needed_by_peer: Index,
     /// The time until which the keeper finds its disk full.
@@ -55,11 +57,12 @@ impl Process {
         // If the keeper has had no CPU for a long time, the key index has grown through no fault of the sweep. Reset
         // the baseline.
         let starvation_threshold = Duration::from_micros(4 * self.options.election_us());
-        if Duration::from_millis(now.0) > self.keeper_history.time + starvation_threshold {
+        if Duration::from_millis(now.0) > self.keeper_history.stepped_at + starvation_threshold {
             self.keeper_history.baseline_revisions = None;
         }
 
         let step = self.with_keeper(now, |keeper, host| keeper.step(host, Awaited::default()))?;
+        self.keeper_history.stepped_at = self.keeper_history.time;
 
         if was_snapshot_overdue && has_new_writes && step.yields {
             return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
