@@ -155,6 +155,12 @@ fn a_starved_keeper_is_not_blamed_for_the_growth_of_the_index() {
     assert_eq!(run(1_799_093_678_896_718, Keep::Nothing).failure, None);
 }
 
+/// In this seed, restarts on a busy CPU leave a long sweep, and writes wait for it at the bound on the WAL.
+#[test]
+fn a_keeper_works_at_full_speed_once_the_load_is_over() {
+    assert_eq!(run(1_799_094_102_286_048, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -34,6 +34,8 @@ pub(super) struct KeeperHistory {
     time: Duration,
     /// The keeper's clock at the end of its last step. Other calls, such as a request for a snapshot, do not sweep.
     stepped_at: Duration,
+    /// Whether the load had ended at the last step. A busy CPU ends with it.
+    is_load_over: bool,
     /// A peer needs a snapshot that reaches this index.
     needed_by_peer: Index,
     /// The time until which the keeper finds its disk full.
@@ -48,7 +50,9 @@ pub(super) struct KeeperHistory {
 
 impl Process {
     /// Does one step of the keeper, and checks it.
-    pub(crate) fn step_keeper(&mut self, now: MonoMillis) -> Checked<Step> {
+    pub(crate) fn step_keeper(&mut self, now: MonoMillis, is_under_load: bool) -> Checked<Step> {
+        self.keeper_history.is_load_over = !is_under_load;
+
         let id = self.id;
         let was_snapshot_overdue = self.is_snapshot_overdue();
         let has_new_writes = self.keeper_history.applied != self.state.applied_index;
@@ -164,7 +168,7 @@ impl Process {
             is_full: now.0 < self.keeper_history.full_until_ms,
             is_wal_waiting: self.wal_stage.blocked.is_some(),
             time: Cell::new(self.keeper_history.time.max(Duration::from_millis(now.0))),
-            clock_step: self.options.keeper_clock_step(),
+            clock_step: self.options.keeper_clock_step(self.keeper_history.is_load_over),
             room: Cell::default(),
             failure: RefCell::default(),
         };

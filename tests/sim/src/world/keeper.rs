@@ -22,9 +22,10 @@ impl World {
         }
 
         self.node_mut(member).has_keeper_stepped = true;
+        let is_under_load = self.is_under_load;
         let mut completed = None;
         self.step_process(member, |process, ctx| {
-            completed = Some(process.step_keeper(ctx.now)?);
+            completed = Some(process.step_keeper(ctx.now, is_under_load)?);
             Ok(())
         })?;
         let Some(step) = completed else { return Ok(()) };
