@@ -161,6 +161,12 @@ fn a_keeper_works_at_full_speed_once_the_load_is_over() {
     assert_eq!(run(1_799_094_102_286_048, Keep::Nothing).failure, None);
 }
 
+/// In this seed, the first fsync in a sole voter's new term fails.
+#[test]
+fn a_sole_voter_may_lead_again_in_a_term_that_never_became_durable() {
+    assert_eq!(run(1_799_094_912_849_561, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

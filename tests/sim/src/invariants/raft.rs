@@ -37,6 +37,8 @@ pub(crate) struct RaftChecker {
     appended: BTreeMap<(Index, Term), u32>,
     /// The membership changes among the appended entries.
     appended_changes: BTreeSet<(Index, Term)>,
+    /// The terms whose leader has sent an append.
+    replicated_terms: BTreeSet<Term>,
     /// The committed log, from index 1 on.
     committed: Vec<Committed>,
     /// The configurations in the committed log, each with the index at which it takes effect.
@@ -75,6 +77,7 @@ impl RaftChecker {
             votes: BTreeMap::new(),
             appended: BTreeMap::new(),
             appended_changes: BTreeSet::new(),
+            replicated_terms: BTreeSet::new(),
             committed: Vec::new(),
             configurations: vec![(0, founding)],
             persisted_commit: 0,
@@ -143,6 +146,10 @@ impl RaftChecker {
             peer_message::APPEND if stored.term < term => {
                 Err(format!("R8: {from} leads in term {term} before that is durable"))
             }
+            peer_message::APPEND => {
+                self.replicated_terms.insert(term);
+                Ok(())
+            }
             // A later leader may replace acknowledged entries before they are written. Once its term is durable, the
             // sender's disk is as if it had written them first, and the network had delayed the acknowledgement.
             peer_message::APPEND_RESPONSE if stored.term > term => Ok(()),
@@ -168,6 +175,19 @@ impl RaftChecker {
     /// again. If a leader still relies on a forgotten vote, R11 reports it.
     pub(crate) fn forget_votes(&mut self, member: u64, snapshot_term: Term) {
         self.votes.retain(|(voter, term), _| *voter != member || *term <= snapshot_term);
+    }
+
+    /// Forgets the entries that a restarted member had only in memory, in terms after its `durable_term`.
+    ///
+    /// A sole voter needs no other vote, so it leads before its term is durable. After a crash it leads in the same
+    /// term again, with other entries. That is safe if it has sent none of the earlier ones, which R8 requires.
+    pub(crate) fn forget_unsent_terms(&mut self, member: u64, durable_term: Term) {
+        for (term, leader) in self.leaders.range(durable_term + 1..) {
+            if *leader == member && !self.replicated_terms.contains(term) {
+                self.appended.retain(|(_, entry_term), _| entry_term != term);
+                self.appended_changes.retain(|(_, entry_term)| entry_term != term);
+            }
+        }
     }
 
     /// R2: an appended entry equals all others with its index and term.

@@ -68,6 +68,7 @@ impl World {
         if node.is_established_leader() && durable_term < node.role.term {
             return Err(format!("R7: {member} led in term {} and is back in term {durable_term}", node.role.term));
         }
+        self.raft.forget_unsent_terms(member, durable_term);
 
         let Opened { process, rebuilt, replayed } = opened;
         let boot = process.boot;
