@@ -167,6 +167,12 @@ fn a_sole_voter_may_lead_again_in_a_term_that_never_became_durable() {
     assert_eq!(run(1_799_094_912_849_561, Keep::Nothing).failure, None);
 }
 
+/// In this seed, a fault ends while the repair of its chunk is not yet durable, and a power cut follows.
+#[test]
+fn damage_ends_with_its_fault_even_in_a_file_that_a_power_cut_brings_back() {
+    assert_eq!(run(1_799_095_172_246_112, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -41,6 +41,13 @@ impl Damage {
         if self.sector.read(disk).as_ref() == Some(&self.damaged) {
             self.sector.overwrite(disk, &self.original);
         }
+
+        // A repair may have replaced the file, but not yet synced the directory. A power cut would then bring the
+        // damage back after its fault has ended.
+        let durable = disk.power_cut(|_| Fate::Lost);
+        if self.sector.read(&durable).as_ref() == Some(&self.damaged) {
+            disk.damage_durable(&self.sector.path, self.sector.bytes.start, &self.original);
+        }
     }
 
     fn is_in_wal(&self) -> bool {

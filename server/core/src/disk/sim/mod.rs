@@ -148,6 +148,22 @@ impl SimDisk {
         }
     }
 
+    /// Like [`Self::damage`], for the file that `path` leads to after a power cut that loses all unsynced changes. That
+    /// may be a file which has been replaced or deleted.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such file, or if it has no durable bytes there.
+    pub fn damage_durable(&self, path: &str, offset: usize, bytes: &[u8]) {
+        let mut state = self.state.borrow_mut();
+        let dir = state.dir(super::parent(path)).expect("a test damages a file in a directory that exists");
+        let Some(&Node::File(number)) = dir.durable.get(state::base_name(path)) else {
+            panic!("{path} is not durable")
+        };
+
+        state.inodes[number].durable[offset..offset + bytes.len()].copy_from_slice(bytes);
+    }
+
     /// All files by path, with their current bytes.
     pub fn files(&self) -> BTreeMap<String, Vec<u8>> {
         let state = self.state.borrow();
