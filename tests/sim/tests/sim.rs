@@ -173,6 +173,12 @@ fn damage_ends_with_its_fault_even_in_a_file_that_a_power_cut_brings_back() {
     assert_eq!(run(1_799_095_172_246_112, Keep::Nothing).failure, None);
 }
 
+/// In this seed, the avoiding member is elected in a joint configuration whose new voter needs a snapshot.
+#[test]
+fn a_leader_that_cannot_commit_need_not_hand_over() {
+    assert_eq!(run(4_901_960_172_157, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

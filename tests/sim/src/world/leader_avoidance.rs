@@ -33,6 +33,7 @@ impl World {
         let could_hand_over = self.leader() == Some(avoider)
             && is_healthy(&self.nodes[&avoider])
             && self.network.is_healthy()
+            && self.does_quorum_hold(previous.last_index)
             && self.has_successor(avoider, previous.last_index);
         let could_hand_over_since = could_hand_over.then_some(previous.could_hand_over_since.unwrap_or(self.now));
         let last_index = self.nodes[&avoider].process.as_ref().map_or(0, Process::last_index);
@@ -45,6 +46,13 @@ impl World {
             return Err(format!("V9: {avoider} avoids leadership, and has led beside a successor since {since_ms} ms"));
         }
         Ok(())
+    }
+
+    /// Whether a quorum holds the entries up to `index`. A leader hands over only once it can commit. In a joint
+    /// configuration, that may need a member which is still waiting for a snapshot.
+    fn does_quorum_hold(&self, index: Index) -> bool {
+        let last_index_of = |member: u64| self.nodes[&member].machine.wal_model.durable.last_index();
+        self.raft.configuration().has_quorum(|voter| last_index_of(voter.0) >= index)
     }
 
     /// Whether another voter is healthy, has room on its disk, and holds the entries up to `index`.
