@@ -29,7 +29,8 @@ const PROGRESS_INTERVAL_TERMINAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL_FILE: Duration = Duration::from_secs(20);
 
 const EXAMPLES: &str = "\
-The exit code is 1 if a promise was broken; such a seed ends with what happened last, and with its command.
+The exit code is 1 if a promise was broken; such a seed ends with its command. With --seed, the last events and the
+state of each member come before it.
 
 Examples:
   cargo sim --seeds 2500                        the seeds 0 to 2499, with a line that says how far it is
@@ -165,7 +166,7 @@ fn run_one_seed(arguments: &Arguments, seed: u64) -> bool {
     println!("{}\n  seed={seed} {} in {:.2} s", report.options, report.stats, began.elapsed().as_secs_f64());
 
     if let Some(failure) = &report.failure {
-        for line in &report.last_events {
+        for line in report.last_events.iter().chain(&report.members) {
             println!("{line}");
         }
         print_failure(arguments, seed, &plan, failure);

@@ -24,6 +24,8 @@ pub struct Report {
     pub failure: Option<Failure>,
     /// The text of the last events, if it was kept.
     pub last_events: Vec<String>,
+    /// The description of each member at the end of the run.
+    pub members: Vec<String>,
     /// The faults that began, in order.
     pub faults: Vec<Fault>,
     /// The data for visualizing the run, if it was traced.

@@ -36,6 +36,7 @@ pub fn run_with_options(options: Options, plan: &Plan, keep: Keep, is_traced: bo
         stats: Stats::collect(&world),
         failure: result.err().map(|message| Failure { at_us: world.now, message }),
         last_events: world.log.take_last(),
+        members: world.nodes.iter().map(|(id, node)| format!("member {id}: {}", node.describe())).collect(),
         faults: world.faults.begun,
         trace: world.trace,
     }

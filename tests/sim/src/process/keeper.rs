@@ -10,7 +10,7 @@
 use super::Process;
 use super::keeper_host::KeeperHost;
 use crate::tested_core::disk::sim::SimDisk;
-use crate::tested_core::input::Input;
+use crate::tested_core::input::{Input, Room};
 use crate::tested_core::keeper::{Awaited, Keeper, Step};
 use crate::tested_core::outcome::Fatal;
 use crate::tested_core::recovery::repair;
@@ -46,6 +46,8 @@ pub(super) struct KeeperHistory {
     applied: Index,
     /// The number of revisions in the key index after the current sweep's first step.
     baseline_revisions: Option<u64>,
+    /// The keeper's last report of its room.
+    room: Room,
 }
 
 impl Process {
@@ -177,6 +179,7 @@ impl Process {
         let KeeperHost { time, room, failure, .. } = host;
         self.keeper_history.time = time.get();
         if let Some(room) = room.get() {
+            self.keeper_history.room = room;
             self.core.feed(now, Input::Room(room));
         }
 
@@ -190,6 +193,22 @@ impl Process {
 
     pub(crate) fn snapshot_at(&self, index: Index) -> Option<&Manifest> {
         self.keeper.snapshots().iter().find(|manifest| manifest.index() == index)
+    }
+
+    /// Describes the member's disk, for whoever reads a failure.
+    pub(crate) fn describe_disk(&self) -> String {
+        let files = self.disk.used();
+        let database = self.store.bytes();
+        let ballast = self.space.ballast_bytes();
+        let live = self.state.mvcc.live_bytes();
+        let snapshot = self.keeper.snapshot_index();
+        let backlog = self.keeper_backlog().unwrap_or("no backlog");
+        let room = self.keeper_history.room;
+
+        format!(
+            "bytes of files {files}, database {database}, ballast {ballast}, live data {live}; \
+             snapshot at {snapshot}; {backlog}; {room:?}"
+        )
     }
 
     /// Whether the member refuses growth for lack of disk space.

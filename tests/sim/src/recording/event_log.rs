@@ -58,7 +58,7 @@ impl EventLog {
             self.hash = (self.hash ^ number).wrapping_mul(FNV_PRIME).rotate_left(29);
         }
 
-        let line = || format!("{:>6}.{:06} {}", now / 1_000_000, now % 1_000_000, text());
+        let line = || timed_line(now, &text());
         match self.keep {
             Keep::Nothing => {}
             Keep::Last(count) => {
@@ -76,6 +76,13 @@ impl EventLog {
         self.record(now, note as u64, details, || format!("  {}", text()));
     }
 
+    /// Prints a detail below the current event, if every event is printed. It is no part of the run's hash.
+    pub(crate) fn print_detail(&self, now: u64, text: impl FnOnce() -> String) {
+        if self.keep == Keep::Print {
+            println!("{}", timed_line(now, &format!("  {}", text())));
+        }
+    }
+
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
@@ -88,4 +95,8 @@ impl EventLog {
     pub(crate) fn take_last(&mut self) -> Vec<String> {
         std::mem::take(&mut self.last).into()
     }
+}
+
+fn timed_line(now: u64, text: &str) -> String {
+    format!("{:>6}.{:06} {text}", now / 1_000_000, now % 1_000_000)
 }

@@ -29,6 +29,9 @@ impl World {
             Ok(())
         })?;
         let Some(step) = completed else { return Ok(()) };
+        if let Some(process) = &self.nodes[&member].process {
+            self.log.print_detail(self.now, || format!("keeper of {member}: {step:?}; {}", process.describe_disk()));
+        }
 
         if step.is_stuck || self.nodes[&member].process.as_ref().is_some_and(Process::is_short_of_space) {
             self.mark_full_disk_effective(member);

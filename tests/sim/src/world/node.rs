@@ -88,6 +88,16 @@ impl Node {
         self.role.kind == RoleKind::Leader && self.role.settled
     }
 
+    /// Describes the member in a few lines, for whoever reads a failure.
+    pub(crate) fn describe(&self) -> String {
+        let Some(process) = &self.process else { return "down".into() };
+        let applied = process.state.applied_index;
+        let last = process.last_index();
+        let configuration = process.core.configuration();
+
+        format!("{:?}; applied {applied} of {last}\n  {configuration:?}\n  {}", self.role, process.describe_disk())
+    }
+
     pub(super) fn holds_durably(&self, index: Index, term: Term) -> bool {
         self.machine.wal_model.durable.term(index) == term
     }
