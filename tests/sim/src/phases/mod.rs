@@ -62,28 +62,35 @@ pub(crate) fn run(world: &mut World) -> Checked {
     check_enough_happened(world, has_enough_successes)
 }
 
-/// Runs clients and faults until the run has had enough operations and faults. V4: this must finish by a deadline.
+/// Runs clients and faults until the run has had its planned operations and faults.
+///
+/// V4: by a deadline, the run must have had its faults and the smallest number of operations. The deadline does not
+/// grow with the planned operations, so a run that has planned more may end without them.
 fn run_load(world: &mut World) -> Checked {
     let election_timeout = world.options.election_us();
     let slowdown = if world.options.disk_size_factors.is_empty() { 1 } else { SMALL_DISK_SLOWDOWN_MAX };
     let planned_timeouts = world.options.faults * ELECTION_TIMEOUTS_PER_FAULT_MAX * slowdown;
 
-    while needs_more_load(world) && !world.plan.is_over(world.now) {
+    while needs_more_load(world, world.options.operations) && !world.plan.is_over(world.now) {
         world.run_for(election_timeout)?;
 
         let crash_timeouts = world.crashes_in_changes * ELECTION_TIMEOUTS_PER_CRASH_MAX;
         let deadline = (planned_timeouts + crash_timeouts) * election_timeout;
-        if world.now > deadline {
+        if world.now <= deadline {
+            continue;
+        }
+        if needs_more_load(world, OPERATIONS_MIN) {
             return Err(format!("V4: the work is not done after {} ms", deadline / 1_000));
         }
+        break;
     }
 
     world.is_under_load = false;
     Ok(())
 }
 
-fn needs_more_load(world: &World) -> bool {
-    let lacks_operations = (world.operations.len() as u64) < world.options.operations;
+fn needs_more_load(world: &World, wanted_operations: u64) -> bool {
+    let lacks_operations = (world.operations.len() as u64) < wanted_operations;
     lacks_operations || !world.faults.is_over() || (world.plan.omits_nothing() && can_load_raise_success_rate(world))
 }
 
