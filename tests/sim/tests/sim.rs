@@ -179,6 +179,18 @@ fn a_leader_that_cannot_commit_need_not_hand_over() {
     assert_eq!(run(4_901_960_172_157, Keep::Nothing).failure, None);
 }
 
+/// In this seed, deletes and then three elections fill a member's WAL while its slow keeper prepares a snapshot.
+#[test]
+fn elections_do_not_take_the_room_of_the_snapshot_that_frees_the_wal() {
+    assert_eq!(run(1_799_102_045_001_744, Keep::Nothing).failure, None);
+}
+
+/// This seed plans 2,200 operations, and requests for snapshots keep making its leaders hand over.
+#[test]
+fn a_slow_run_may_end_without_all_of_its_planned_operations() {
+    assert_eq!(run(1_799_102_045_001_813, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

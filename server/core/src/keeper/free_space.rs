@@ -27,6 +27,9 @@ const TIGHT_LOG_FRACTION: u64 = 8;
 /// The WAL takes space in whole segments, so deletes wait this many segments before they would take a snapshot's room.
 const SNAPSHOT_MARGIN_SEGMENTS: u64 = 2;
 
+/// Deletes also leave this much for a few elections. A member writes its votes however little room it has.
+const ELECTION_MARGIN_BYTES: u64 = 16 << 10;
+
 /// The free space of a member's disks, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreeSpace {
@@ -151,8 +154,8 @@ impl<D: Disk> Keeper<D> {
         // Only a snapshot frees the WAL. If the keeper is on its way to one, deletes must not take its room.
         let is_keeper_working = is_reclaiming && !self.sweeping.is_held_back;
         if is_keeper_working && snapshot_bytes <= usable_bytes {
-            let kept_bytes = snapshot_bytes + SNAPSHOT_MARGIN_SEGMENTS * self.policy.segment_bytes;
-            return usable_bytes.saturating_sub(kept_bytes) / DISK_COPIES;
+            let margin_bytes = SNAPSHOT_MARGIN_SEGMENTS * self.policy.segment_bytes + ELECTION_MARGIN_BYTES;
+            return usable_bytes.saturating_sub(snapshot_bytes + margin_bytes) / DISK_COPIES;
         }
 
         // Otherwise nothing but a delete can help. It must pass however full the disk is: the WAL has allocated
