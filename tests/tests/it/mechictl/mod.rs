@@ -9,6 +9,7 @@ mod newest;
 mod own;
 mod script;
 mod secrets;
+mod signals;
 
 use crate::mask::{digits, mask};
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};

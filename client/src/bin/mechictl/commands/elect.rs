@@ -1,6 +1,6 @@
 //! `elect`: takes part in an election until it is interrupted or its program ends, or observes the leader.
 
-use super::lock::{SESSION_TTL, execute_and_leave, hold, interrupted, wait_for_turn};
+use super::lock::{SESSION_TTL, enter_queue, execute_and_leave, hold, interrupted, read_own_key, wait_for_turn};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
@@ -37,16 +37,15 @@ async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line:
     let interruption = interrupted()?;
     tokio::pin!(interruption);
 
-    let mut candidate = session
-        .ask_or_exit(Candidate::enqueue(session.client_without_timeout(), name, SESSION_TTL, proposal.to_vec()))
-        .await?;
+    let entering = Candidate::enqueue(session.client_without_timeout(), name, SESSION_TTL, proposal.to_vec());
+    let mut candidate = enter_queue(session, entering, &mut interruption).await?;
     wait_for_turn(session, &mut candidate, &mut interruption, SESSION_EXPIRED).await?;
 
     if !command_line.is_empty() {
         return execute_and_leave(session, &candidate, "ELECT", command_line).await;
     }
 
-    let own = session.ask_or_exit(candidate.read()).await?;
+    let own = read_own_key(session, &candidate, &mut interruption).await?;
     session.print(&Reply::Get(own))?;
     hold(session, &mut candidate, interruption, SESSION_EXPIRED).await
 }

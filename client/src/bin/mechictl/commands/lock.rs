@@ -7,6 +7,7 @@ use crate::printers::Reply;
 use crate::recipes::{Candidate, WaitError};
 use crate::session::Session;
 use mechi_client::Error;
+use mechi_client::pb::RangeResponse;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::process::ExitStatus;
@@ -14,6 +15,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The default TTL of etcd's sessions in seconds.
 pub(super) const SESSION_TTL: i64 = 60;
+
+/// etcdctl's error for a wait that a signal has ended.
+const CANCELED: &str = "context canceled";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let args = call.args().to_vec();
@@ -27,20 +31,50 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let interruption = interrupted()?;
     tokio::pin!(interruption);
 
-    let mut candidate =
-        session.ask_or_exit(Candidate::enqueue(session.client_without_timeout(), name, ttl, "")).await?;
+    let entering = Candidate::enqueue(session.client_without_timeout(), name, ttl, "");
+    let mut candidate = enter_queue(&session, entering, &mut interruption).await?;
     wait_for_turn(&session, &mut candidate, &mut interruption, "mutex: session is expired").await?;
 
     if !command_line.is_empty() {
         return execute_and_leave(&session, &candidate, "LOCK", command_line).await;
     }
 
-    let own = session.ask_or_exit(candidate.read()).await?;
+    let own = read_own_key(&session, &candidate, &mut interruption).await?;
     if own.kvs.is_empty() {
         return Err(Exit::new(ERROR, "lock lost on init"));
     }
     session.print(&Reply::Get(own))?;
     hold(&session, &mut candidate, interruption, "session expired").await
+}
+
+/// Waits until a candidate has entered its queue, and fails if interrupted. If its key was already written by then, the
+/// key ends with its lease.
+pub(super) async fn enter_queue(
+    session: &Session,
+    entering: impl Future<Output = Result<Candidate, Error>>,
+    interruption: impl Future<Output = ()>,
+) -> Result<Candidate, Exit> {
+    tokio::select! {
+        biased;
+        entered = session.ask_or_exit(entering) => entered,
+        () = interruption => Err(Exit::new(ERROR, CANCELED)),
+    }
+}
+
+/// Reads the key of `candidate`. If interrupted, leaves the queue and fails.
+pub(super) async fn read_own_key(
+    session: &Session,
+    candidate: &Candidate,
+    interruption: impl Future<Output = ()>,
+) -> Result<RangeResponse, Exit> {
+    tokio::select! {
+        biased;
+        own = session.ask_or_exit(candidate.read()) => own,
+        () = interruption => {
+            leave(session, candidate).await?;
+            Err(Exit::new(ERROR, CANCELED))
+        }
+    }
 }
 
 /// Waits until `candidate` is the first in the queue. If interrupted, leaves the queue and fails.
@@ -54,7 +88,7 @@ pub(super) async fn wait_for_turn(
         biased;
         () = interruption => {
             leave(session, candidate).await?;
-            Err(Exit::new(ERROR, "context canceled"))
+            Err(Exit::new(ERROR, CANCELED))
         }
         outcome = candidate.wait() => outcome.map_err(|error| match error {
             WaitError::Call(error) => failed(session, &error),
@@ -72,13 +106,21 @@ pub(super) async fn hold(
 ) -> Result<(), Exit> {
     tokio::select! {
         biased;
-        () = interruption => leave(session, candidate).await,
+        () = interruption => leave(session, candidate).await.map(drop),
         _ = candidate.lease.lost() => Err(Exit::new(ERROR, expiry_message)),
     }
 }
 
-async fn leave(session: &Session, candidate: &Candidate) -> Result<(), Exit> {
-    candidate.leave().await.map(drop).map_err(|error| failed(session, &error))
+/// Leaves the queue, and returns whether the key has lasted until now. This waits for a member without a time limit, so
+/// a further signal ends it.
+async fn leave(session: &Session, candidate: &Candidate) -> Result<bool, Exit> {
+    let interruption = interrupted()?;
+
+    tokio::select! {
+        biased;
+        left = candidate.leave() => left.map_err(|error| failed(session, &error)),
+        () = interruption => Err(Exit::new(ERROR, "interrupted while leaving: the key may stay until its lease expires")),
+    }
 }
 
 /// Runs a program, and then releases the lock or the leadership. Fails if that was lost before the program ended.
@@ -89,7 +131,7 @@ pub(super) async fn execute_and_leave(
     words: &[Vec<u8>],
 ) -> Result<(), Exit> {
     let outcome = execute(candidate, kind, words).await;
-    let has_lasted = candidate.leave().await.map_err(|error| failed(session, &error))?;
+    let has_lasted = leave(session, candidate).await?;
     outcome?;
 
     if !has_lasted {
