@@ -123,3 +123,11 @@ async fn a_restored_cluster_outlives_a_lost_member_and_refuses_a_lost_majority_o
     }
     refusal(&[&dir_flag], "are not members of one cluster");
 }
+
+#[test]
+fn a_wrong_flag_for_the_members_is_named() {
+    let ports = Port::row(6);
+    let base_port = format!("--base-port={}", ports[0]);
+
+    start(&[&base_port, "--", "--nonsense"], &[]).fails_with("flag provided but not defined: -nonsense");
+}

@@ -27,6 +27,8 @@ pub struct Member {
     pub data_dir: PathBuf,
     /// Its log file, to which each start appends.
     pub log: PathBuf,
+    /// The length of that file before its last start.
+    log_bytes_at_start: u64,
     /// Consecutive starts after which the member never served.
     pub failures: u32,
     /// When it is to be started again; `None` while it runs.
@@ -81,6 +83,7 @@ impl Member {
             endpoint,
             data_dir,
             log: dir.join(format!("{}.log", name(n))),
+            log_bytes_at_start: 0,
             failures: 0,
             restart_at: None,
             has_served: false,
@@ -114,6 +117,11 @@ impl Member {
         let tail = String::from_utf8_lossy(&tail);
         let lines: Vec<&str> = tail.lines().collect();
 
+        // The error for a wrong flag is not logged, but printed above the usage.
+        if let [error, "Usage:", ..] = lines[..] {
+            return error.to_owned();
+        }
+
         let last_line = lines.last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         match last_line.as_ref().and_then(|line| line["error"].as_str()) {
             Some(error) => error.to_owned(),
@@ -121,10 +129,11 @@ impl Member {
         }
     }
 
+    /// The end of what its last start has logged.
     fn log_tail(&self) -> std::io::Result<Vec<u8>> {
         let mut log = File::open(&self.log)?;
         let start = log.metadata()?.len().saturating_sub(LOCAL_ANSWER_BYTES_MAX as u64);
-        log.seek(SeekFrom::Start(start))?;
+        log.seek(SeekFrom::Start(start.max(self.log_bytes_at_start)))?;
 
         let mut tail = Vec::new();
         log.read_to_end(&mut tail)?;
@@ -135,6 +144,7 @@ impl Member {
     pub fn start(&mut self) -> Result<()> {
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log);
         let log = log.with_context(|| format!("open {}", self.log.display()))?;
+        self.log_bytes_at_start = log.metadata().with_context(|| format!("measure {}", self.log.display()))?.len();
 
         let program = std::env::current_exe().context("find the own program")?;
         let mut command = Command::new(program);
