@@ -12,6 +12,9 @@ use std::process::Command;
 /// The environment variable that tells the program that it was restarted because sled hung.
 const HANG_VARIABLE: &str = "MECHI_INHERITED_HANG";
 
+/// The environment variable that tells the program that it was restarted in order to rebuild its database.
+const REBUILD_VARIABLE: &str = "MECHI_INHERITED_REBUILD";
+
 /// Why the program is restarted.
 #[derive(Clone, Copy)]
 pub(super) enum Cause {
@@ -24,6 +27,12 @@ pub(super) enum Cause {
 /// Whether this program was started by a restart for [`Cause::StoreHangs`].
 pub(super) fn follows_hang() -> bool {
     std::env::var_os(HANG_VARIABLE).is_some()
+}
+
+/// Whether this program was started by a restart for [`Cause::Rebuild`]. The files do not always show that: a member
+/// that has lost its database before its first snapshot looks like one that has not written a checkpoint yet.
+pub(super) fn follows_rebuild() -> bool {
+    std::env::var_os(REBUILD_VARIABLE).is_some()
 }
 
 /// Replaces this program by a new start with the same arguments. It returns only if that fails.
@@ -41,8 +50,8 @@ pub(super) fn restart_program(metrics: &Metrics, cause: Cause) -> anyhow::Error 
     program.args(arguments);
 
     match cause {
-        Cause::StoreHangs => program.env(HANG_VARIABLE, "1"),
-        Cause::Rebuild => program.env_remove(HANG_VARIABLE),
+        Cause::StoreHangs => program.env(HANG_VARIABLE, "1").env_remove(REBUILD_VARIABLE),
+        Cause::Rebuild => program.env(REBUILD_VARIABLE, "1").env_remove(HANG_VARIABLE),
     };
     program.envs([damage::export_counts(metrics)]);
 

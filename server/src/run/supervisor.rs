@@ -105,7 +105,7 @@ impl<'a> Supervisor<'a> {
             began: Instant::now(),
             has_consulted: false,
             has_served: false,
-            has_rebuilt: false,
+            has_rebuilt: restart::follows_rebuild(),
             _certificate_reload: certificate_reload,
         })
     }

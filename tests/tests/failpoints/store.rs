@@ -96,3 +96,17 @@ async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_w
     server.never_logged("is lost");
     server.never_logged("hangs");
 }
+
+/// Without a snapshot, the start after the loss cannot tell from its files that it rebuilds the database.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_without_a_snapshot_exits_if_its_database_keeps_failing() {
+    let mut cluster = start(1, &["--store-flush-interval=50ms"]);
+    let server = &mut cluster.members[0];
+    server.client().await.put("key", "value").await.expect("writes");
+    server.must_kill();
+
+    // The variable outlives the member's restart of itself.
+    server.spawn_with(&[("FAILPOINTS", "engine_before_commit=return(broken)")]).expect("it starts");
+
+    server.fails_with("lost right after it was rebuilt");
+}
