@@ -191,6 +191,12 @@ fn a_slow_run_may_end_without_all_of_its_planned_operations() {
     assert_eq!(run(1_799_102_045_001_813, Keep::Nothing).failure, None);
 }
 
+/// In this seed, a member starts shortly before its keeper's starvation ends, and catches up meanwhile.
+#[test]
+fn a_burst_of_writes_between_two_steps_is_not_blamed_on_the_sweep() {
+    assert_eq!(run(1_799_102_547_002_153, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

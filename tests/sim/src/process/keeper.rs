@@ -23,6 +23,10 @@ use std::time::Duration;
 /// How many revisions the key index may gain while flushes and pauses delay a sweep.
 const SWEEP_SLACK: u64 = 200;
 
+/// If the key index gains more revisions between two steps, the keeper has had no CPU, or the member has caught up all
+/// at once. Such a burst says nothing about the sweep's pace.
+const BURST_REVISIONS_MAX: u64 = SWEEP_SLACK / 4;
+
 /// How often a peer's request for a snapshot may fill the disk of one process. A leader with a full disk hands over,
 /// and the peer then asks its successor. Without this bound, that fault would repeat long after the planned ones.
 const FILLINGS_MAX: u32 = 5;
@@ -32,8 +36,8 @@ const FILLINGS_MAX: u32 = 5;
 pub(super) struct KeeperHistory {
     /// The keeper's clock at the end of the last call.
     time: Duration,
-    /// The keeper's clock at the end of its last step. Other calls, such as a request for a snapshot, do not sweep.
-    stepped_at: Duration,
+    /// The number of revisions in the key index at the end of its last step.
+    revisions: u64,
     /// Whether the load had ended at the last step. A busy CPU ends with it.
     is_load_over: bool,
     /// A peer needs a snapshot that reaches this index.
@@ -60,15 +64,12 @@ impl Process {
         let has_new_writes = self.keeper_history.applied != self.state.applied_index;
         self.keeper_history.applied = self.state.applied_index;
 
-        // If the keeper has had no CPU for a long time, the key index has grown through no fault of the sweep. Reset
-        // the baseline.
-        let starvation_threshold = Duration::from_micros(4 * self.options.election_us());
-        if Duration::from_millis(now.0) > self.keeper_history.stepped_at + starvation_threshold {
+        if self.state.mvcc.tally().records > self.keeper_history.revisions + BURST_REVISIONS_MAX {
             self.keeper_history.baseline_revisions = None;
         }
 
         let step = self.with_keeper(now, |keeper, host| keeper.step(host, Awaited::default()))?;
-        self.keeper_history.stepped_at = self.keeper_history.time;
+        self.keeper_history.revisions = self.state.mvcc.tally().records;
 
         if was_snapshot_overdue && has_new_writes && step.yields {
             return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
