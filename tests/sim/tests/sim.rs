@@ -197,6 +197,12 @@ fn a_burst_of_writes_between_two_steps_is_not_blamed_on_the_sweep() {
     assert_eq!(run(1_799_102_547_002_153, Keep::Nothing).failure, None);
 }
 
+/// In this seed, late heartbeats of the old leader keep arriving while the run stages the handover.
+#[test]
+fn the_time_limit_of_a_handover_begins_after_the_election() {
+    assert_eq!(run(1_799_102_547_011_425, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -4,8 +4,8 @@
 //! a keep-alive of that lease and to a linearizable read, before its clock has ticked. It must not answer either from
 //! its own state. The final checks judge the answers (L4, and linearizability).
 
-use super::liveness::DEADLINE_ELECTION_TIMEOUTS;
-use super::staging::{TimeLimit, disconnect, reconnect_all, wait_for_leader, wait_for_outcome};
+use super::liveness::ELECTION;
+use super::staging::{disconnect, reconnect_all, wait_for_leader, wait_for_outcome};
 use crate::clients::operation::{ClientRequest, PROBE_CLIENT};
 use crate::tested_core::types::LeaseId;
 use crate::violation::Checked;
@@ -19,8 +19,6 @@ const LEASE: i64 = 1 << 40;
 
 /// The lease must outlast the whole phase.
 const TTL_SECONDS: i64 = 3_600;
-
-const ELECTION: TimeLimit = TimeLimit { rule: "V1", election_timeouts: DEADLINE_ELECTION_TIMEOUTS };
 
 /// Stages the case in a healed cluster, if it has enough voters, and restores the network at the end.
 pub(super) fn stage(world: &mut World) -> Checked {

@@ -5,7 +5,7 @@
 //! member alone, and is then cut off. With three voters, only the avoiding member's log is then recent enough to win
 //! the election.
 
-use super::liveness::check_members_converge;
+use super::liveness::{ELECTION, check_members_converge};
 use super::staging::{TimeLimit, disconnect, reconnect_all, wait_for_leader, wait_for_outcome};
 use crate::clients::operation::ClientRequest;
 use crate::tested_core::types::MemberId;
@@ -36,6 +36,8 @@ pub(super) fn check_worst_case(world: &mut World) -> Checked {
     world.run_for(world.options.election_us() / 4)?;
     disconnect(world, leader, avoider);
 
+    // The election may take long, for example while late messages of the old leader are still arriving.
+    wait_for_leader(world, &[leader], ELECTION)?;
     wait_for_leader(world, &[avoider, leader], HANDOVER)?;
     reconnect_all(world);
     Ok(())

@@ -9,7 +9,7 @@
 //! | L2 | A lease without keep-alives expires. |
 //! | W13 | Every watcher reaches the newest revision. |
 
-use super::staging::wait_for_outcome;
+use super::staging::{TimeLimit, wait_for_outcome};
 use crate::clients::operation::{ClientRequest, Operation, Outcome, PROBE_CLIENT};
 use crate::process::Process;
 use crate::tested_core::membership::Step;
@@ -18,7 +18,10 @@ use crate::violation::Checked;
 use crate::world::World;
 
 /// The time limit of the rules that wait for a state, in election timeouts.
-pub(super) const DEADLINE_ELECTION_TIMEOUTS: u64 = 50;
+const DEADLINE_ELECTION_TIMEOUTS: u64 = 50;
+
+/// The time limit of an election that a phase stages.
+pub(super) const ELECTION: TimeLimit = TimeLimit { rule: "V1", election_timeouts: DEADLINE_ELECTION_TIMEOUTS };
 
 const MEMBERSHIP_CHANGES: u64 = 3;
 
