@@ -203,6 +203,12 @@ fn the_time_limit_of_a_handover_begins_after_the_election() {
     assert_eq!(run(1_799_102_547_011_425, Keep::Nothing).failure, None);
 }
 
+/// In this seed, a follower with an unlimited disk is throttled when a membership change needs it.
+#[test]
+fn a_probe_waits_for_the_throttle_on_any_disk() {
+    assert_eq!(run(1_799_102_547_018_521, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

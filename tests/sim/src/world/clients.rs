@@ -149,11 +149,11 @@ impl World {
         GIVE_UP_ELECTION_TIMEOUTS * self.options.election_us()
     }
 
-    /// How long a probe of liveness waits. On small disks, the leader and a follower may each hold a write back for the
-    /// throttle's horizon, which does not shrink with the simulated election timeout.
+    /// How long a probe of liveness waits. The leader and a follower may each hold a write back for the throttle's
+    /// horizon, which does not shrink with the simulated election timeout. They do so even on an unlimited disk, to
+    /// keep their files within their bound.
     pub(crate) fn probe_timeout(&self) -> u64 {
-        let throttled_us = if self.options.disk_size_factors.is_empty() { 0 } else { 2 * THROTTLE_HORIZON_MS * 1_000 };
-        self.client_timeout() + throttled_us
+        self.client_timeout() + 2 * THROTTLE_HORIZON_MS * 1_000
     }
 
     /// The number that the next operation gets.
