@@ -209,6 +209,12 @@ fn a_probe_waits_for_the_throttle_on_any_disk() {
     assert_eq!(run(1_799_102_547_018_521, Keep::Nothing).failure, None);
 }
 
+/// In this seed, the quorum waits for a snapshot, and a busy CPU would need minutes for the sweep before it.
+#[test]
+fn a_busy_cpu_ends_with_the_last_fault() {
+    assert_eq!(run(1_799_103_567_004_205, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -263,9 +263,9 @@ impl Options {
     }
 
     /// The time between two readings of a keeper's clock. On a busy CPU, this is so long that the keeper handles only
-    /// one key at a time. The CPU is busy only until the load is over.
-    pub(crate) fn keeper_clock_step(&self, is_load_over: bool) -> Duration {
-        Duration::from_micros(if self.is_cpu_busy && !is_load_over { 600 } else { 5 })
+    /// one key at a time. The CPU is busy only until the faults are over.
+    pub(crate) fn keeper_clock_step(&self, are_faults_over: bool) -> Duration {
+        Duration::from_micros(if self.is_cpu_busy && !are_faults_over { 600 } else { 5 })
     }
 
     /// The kinds of faults that this run injects, with their weights.

@@ -38,8 +38,8 @@ pub(super) struct KeeperHistory {
     time: Duration,
     /// The number of revisions in the key index at the end of its last step.
     revisions: u64,
-    /// Whether the load had ended at the last step. A busy CPU ends with it.
-    is_load_over: bool,
+    /// Whether the faults had ended at the last step. A busy CPU ends with them.
+    are_faults_over: bool,
     /// A peer needs a snapshot that reaches this index.
     needed_by_peer: Index,
     /// The time until which the keeper finds its disk full.
@@ -56,8 +56,8 @@ pub(super) struct KeeperHistory {
 
 impl Process {
     /// Does one step of the keeper, and checks it.
-    pub(crate) fn step_keeper(&mut self, now: MonoMillis, is_under_load: bool) -> Checked<Step> {
-        self.keeper_history.is_load_over = !is_under_load;
+    pub(crate) fn step_keeper(&mut self, now: MonoMillis, are_faults_over: bool) -> Checked<Step> {
+        self.keeper_history.are_faults_over = are_faults_over;
 
         let id = self.id;
         let was_snapshot_overdue = self.is_snapshot_overdue();
@@ -171,7 +171,7 @@ impl Process {
             is_full: now.0 < self.keeper_history.full_until_ms,
             is_wal_waiting: self.wal_stage.blocked.is_some(),
             time: Cell::new(self.keeper_history.time.max(Duration::from_millis(now.0))),
-            clock_step: self.options.keeper_clock_step(self.keeper_history.is_load_over),
+            clock_step: self.options.keeper_clock_step(self.keeper_history.are_faults_over),
             room: Cell::default(),
             failure: RefCell::default(),
         };

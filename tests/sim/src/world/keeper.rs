@@ -22,10 +22,10 @@ impl World {
         }
 
         self.node_mut(member).has_keeper_stepped = true;
-        let is_under_load = self.is_under_load;
+        let are_faults_over = self.faults.is_over();
         let mut completed = None;
         self.step_process(member, |process, ctx| {
-            completed = Some(process.step_keeper(ctx.now, is_under_load)?);
+            completed = Some(process.step_keeper(ctx.now, are_faults_over)?);
             Ok(())
         })?;
         let Some(step) = completed else { return Ok(()) };
@@ -52,7 +52,7 @@ impl World {
     /// Draws the time until the next step: the wait for the CPU, and the pause of a keeper without work.
     fn draw_keeper_delay(&mut self, step: &Step) -> u64 {
         let tick = self.options.tick_ms * 1_000;
-        let is_cpu_busy = self.is_under_load && self.options.is_cpu_busy;
+        let is_cpu_busy = self.options.is_cpu_busy && !self.faults.is_over();
         let busy_wait_max = if step.yields { 6 * tick } else { 2 * tick };
         let cpu_wait = self.rngs.disk.below(if is_cpu_busy { busy_wait_max } else { tick / 4 });
         if step.has_more {
