@@ -519,6 +519,7 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         heartbeat_ticks: 1,
         election_ticks: ticks(config.election_timeout, tick),
         log_memory_bytes: usize::try_from(log_memory_bytes).unwrap_or(usize::MAX),
+        append_bytes: mechi_core::limits::RAFT_MESSAGE_BYTES_MAX,
         linger_ms: mechi_core::limits::LINGER_MS,
         avoids_leadership: config.avoids_leadership,
     }

@@ -215,6 +215,14 @@ fn a_busy_cpu_ends_with_the_last_fault() {
     assert_eq!(run(1_799_103_567_004_205, Keep::Nothing).failure, None);
 }
 
+/// With appends of the production's size, a follower of these seeds gets about a fifth of its disk in one message.
+#[test]
+fn one_append_does_not_use_up_the_reserves_of_a_small_disk() {
+    for seed in [1_799_103_567_004_524, 1_799_103_567_004_789] {
+        assert_eq!(run(seed, Keep::Nothing).failure, None, "seed {seed}");
+    }
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

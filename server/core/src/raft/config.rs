@@ -1,6 +1,6 @@
 //! The identity and timing of a raft node.
 
-use crate::limits::{LOG_MEMORY_BYTES_MAX, REQUEST_TIMEOUT_MS};
+use crate::limits::{LOG_MEMORY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, REQUEST_TIMEOUT_MS};
 use crate::membership::Configuration;
 use crate::types::MemberId;
 
@@ -27,6 +27,9 @@ pub struct ReplicaConfig {
     /// Bytes of applied entries kept in memory for members that lag a little; at most
     /// [`LOG_MEMORY_BYTES_MAX`].
     pub log_memory_bytes: usize,
+    /// Bytes of entries in one append, unless a single entry is larger; [`RAFT_MESSAGE_BYTES_MAX`] in production. A
+    /// follower takes an append whole or not at all, so the reserves of its disk must cover one.
+    pub append_bytes: u64,
     /// How long a leader may delay an entry or a commit notice; [`crate::limits::LINGER_MS`] in production.
     pub linger_ms: u64,
     /// Whether this member campaigns last, and transfers leadership away if it wins anyway.
@@ -45,6 +48,7 @@ impl ReplicaConfig {
             heartbeat_ticks: 1,
             election_ticks: 10,
             log_memory_bytes: LOG_MEMORY_BYTES_MAX,
+            append_bytes: RAFT_MESSAGE_BYTES_MAX,
             linger_ms: 0,
             avoids_leadership: false,
         }

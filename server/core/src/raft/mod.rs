@@ -41,10 +41,7 @@ pub(crate) use successor::BEST_SUCCESSOR;
 
 use crate::effect::{Effect, Role};
 use crate::input::Ticket;
-use crate::limits::{
-    COMMITTED_BYTES_PER_READY_MAX, RAFT_INFLIGHT_MAX, RAFT_MESSAGE_BYTES_MAX, RAFT_UNCOMMITTED_BYTES_MAX,
-    READ_TIMEOUT_MS,
-};
+use crate::limits::{COMMITTED_BYTES_PER_READY_MAX, RAFT_INFLIGHT_MAX, RAFT_UNCOMMITTED_BYTES_MAX, READ_TIMEOUT_MS};
 use crate::membership::AppliedChange;
 use crate::outcome::Fatal;
 use crate::types::entry::{Entry, HardState, LogTail};
@@ -344,7 +341,7 @@ fn raft_settings(config: &ReplicaConfig, applied: Index) -> Config {
         max_election_tick: 2 * config.election_ticks + config.campaign_delay_ticks(),
         heartbeat_tick: config.heartbeat_ticks,
         applied,
-        max_size_per_msg: RAFT_MESSAGE_BYTES_MAX,
+        max_size_per_msg: config.append_bytes,
         max_inflight_msgs: RAFT_INFLIGHT_MAX,
         check_quorum: true,
         pre_vote: true,

@@ -4,6 +4,7 @@
 
 use super::fault_kind::FaultKind;
 use crate::tested_core::keeper::{MemoryBudget, Policy};
+use crate::tested_core::limits::RAFT_MESSAGE_BYTES_MAX;
 use crate::tested_core::wal::WalOptions;
 use mechi_harness::rng::Rng;
 use std::fmt;
@@ -12,6 +13,9 @@ use std::time::Duration;
 
 /// The free space that a database write needs in addition to the size of its records.
 pub(crate) const STORE_SPARE_BYTES: u64 = 4 << 10;
+
+/// Bytes of entries in one append, in a run with small disks.
+const SMALL_APPEND_BYTES: u64 = 2 << 10;
 
 /// The names of the faults that are active throughout a run, instead of being injected and healed.
 pub(crate) const BACKGROUND_FAULTS: [&str; 5] = ["Operator", "Loss", "Duplicates", "Reordering", "Skew"];
@@ -253,6 +257,12 @@ impl Options {
     /// every segment has the full size.
     pub(crate) fn first_segment_reserve(&self) -> u64 {
         if self.disk_size_factors.is_empty() { 0 } else { self.segment_bytes }
+    }
+
+    /// Bytes of entries in one append. A small disk's reserves are scaled down, so the appends that they must cover are
+    /// scaled down too.
+    pub(crate) fn append_bytes(&self) -> u64 {
+        if self.disk_size_factors.is_empty() { RAFT_MESSAGE_BYTES_MAX } else { SMALL_APPEND_BYTES }
     }
 
     /// The size of a member's disk, or `None` if it is unlimited.

@@ -226,6 +226,7 @@ fn start_core(
         heartbeat_ticks: 1,
         election_ticks: options.election_ticks as usize,
         log_memory_bytes: options.log_memory_bytes,
+        append_bytes: options.append_bytes(),
         // Simulated requests are far apart, so a leader must delay an entry for a long time to batch it with the next
         // one.
         linger_ms: options.tick_ms * (options.seed % 4) / 2,
