@@ -7,7 +7,7 @@
 //! A put that has timed out may still be applied after the delete, and fill the disks again. Only then must the
 //! operator delete a second time.
 
-use super::staging::wait_for_outcome;
+use super::staging::{TimeLimit, wait_for_leader, wait_for_outcome};
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
 use crate::tested_core::limits::REQUEST_TIMEOUT_MS;
 use crate::tested_core::outcome::Error;
@@ -26,6 +26,8 @@ const ROUNDS_MAX: u64 = 2_000;
 
 /// Election timeouts within which a request must succeed.
 const DEADLINE_ELECTION_TIMEOUTS: u64 = 30;
+
+const ELECTION_ON_FULL_DISKS: TimeLimit = TimeLimit { rule: "V10", election_timeouts: DEADLINE_ELECTION_TIMEOUTS };
 
 pub(super) fn check_recovery(world: &mut World) -> Checked {
     let mut rng = Rng::new(world.options.seed ^ 0x6f76_6572_666c_6f77);
@@ -163,7 +165,10 @@ fn retry_until_ok(
     let deadline = world.now + DEADLINE_ELECTION_TIMEOUTS * election_timeout;
 
     loop {
-        let member = member.or(world.leader()).unwrap_or(1);
+        let member = match member.or(world.leader()) {
+            Some(member) => member,
+            None => wait_for_leader(world, &[], ELECTION_ON_FULL_DISKS)?,
+        };
         let request = request_for_op(world.next_op());
         let op = world.issue(PROBE_CLIENT, member, request.clone());
         let outcome = wait_for_outcome(world, op)?;
