@@ -223,6 +223,12 @@ fn one_append_does_not_use_up_the_reserves_of_a_small_disk() {
     }
 }
 
+/// In this seed, the avoiding member has led beside full disks for 46 election timeouts when a successor gets room.
+#[test]
+fn a_handover_may_wait_for_the_pause_after_failed_attempts() {
+    assert_eq!(run(1_799_104_021_009_789, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

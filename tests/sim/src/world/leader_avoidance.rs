@@ -1,9 +1,13 @@
 //! Decides whether a member that avoids leadership hands it over (V9): it never leads for more than five election
 //! timeouts while another voter could.
+//!
+//! If it has led for a while before, its attempts may have failed, and it pauses after each. The pauses double up to a
+//! bound, so the last one is about as long as all the time before it. The rule adds that pause to its limit.
 
 use super::World;
 use super::node::Node;
 use crate::process::Process;
+use crate::tested_core::limits::HANDOVER_PAUSE_TIMEOUTS_MAX;
 use crate::tested_core::types::Index;
 use crate::violation::Checked;
 
@@ -18,6 +22,8 @@ pub(super) struct Observation {
     last_index: Index,
     /// The start of the period during which the member has led even though a successor was available.
     could_hand_over_since: Option<u64>,
+    /// The first of the consecutive checks at which the member has led.
+    leads_since: Option<u64>,
 }
 
 impl World {
@@ -30,18 +36,20 @@ impl World {
             return Ok(());
         }
 
-        let could_hand_over = self.leader() == Some(avoider)
+        let leads = self.leader() == Some(avoider);
+        let leads_since = leads.then_some(previous.leads_since.unwrap_or(self.now));
+        let could_hand_over = leads
             && is_healthy(&self.nodes[&avoider])
             && self.network.is_healthy()
             && self.does_quorum_hold(previous.last_index)
             && self.has_successor(avoider, previous.last_index);
         let could_hand_over_since = could_hand_over.then_some(previous.could_hand_over_since.unwrap_or(self.now));
         let last_index = self.nodes[&avoider].process.as_ref().map_or(0, Process::last_index);
-        self.avoidance = Observation { at: self.now, last_index, could_hand_over_since };
+        self.avoidance = Observation { at: self.now, last_index, could_hand_over_since, leads_since };
 
-        if let Some(since) = could_hand_over_since
-            && self.now - since > HANDOVER_ELECTION_TIMEOUTS * election_timeout
-        {
+        let (Some(since), Some(leads_since)) = (could_hand_over_since, leads_since) else { return Ok(()) };
+        let pause = (since - leads_since).min(HANDOVER_PAUSE_TIMEOUTS_MAX * election_timeout);
+        if self.now - since > pause + HANDOVER_ELECTION_TIMEOUTS * election_timeout {
             let since_ms = since / 1_000;
             return Err(format!("V9: {avoider} avoids leadership, and has led beside a successor since {since_ms} ms"));
         }
