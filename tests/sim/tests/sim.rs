@@ -229,6 +229,12 @@ fn a_handover_may_wait_for_the_pause_after_failed_attempts() {
     assert_eq!(run(1_799_104_021_009_789, Keep::Nothing).failure, None);
 }
 
+/// This seed enables only the ambush, and needs more than a hundred faults until enough have been effective.
+#[test]
+fn a_run_gets_time_for_the_faults_that_replace_ineffective_ones() {
+    assert_eq!(run(1_799_104_021_012_296, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -29,6 +29,9 @@ const ELECTION_TIMEOUTS_PER_FAULT_MAX: u64 = 8;
 /// and two for an election. These crashes are not planned, and go on after the planned faults.
 const ELECTION_TIMEOUTS_PER_CRASH_MAX: u64 = 4;
 
+/// The time that each fault beyond the planned ones adds to that limit: the longest gap between two faults.
+const ELECTION_TIMEOUTS_PER_EXTRA_FAULT_MAX: u64 = 3;
+
 /// The load may last this many times longer on small disks, where members slow writes down on purpose.
 const SMALL_DISK_SLOWDOWN_MAX: u64 = 3;
 
@@ -75,7 +78,8 @@ fn run_load(world: &mut World) -> Checked {
         world.run_for(election_timeout)?;
 
         let crash_timeouts = world.crashes_in_changes * ELECTION_TIMEOUTS_PER_CRASH_MAX;
-        let deadline = (planned_timeouts + crash_timeouts) * election_timeout;
+        let extra_timeouts = world.faults.extra_count(&world.options) * ELECTION_TIMEOUTS_PER_EXTRA_FAULT_MAX;
+        let deadline = (planned_timeouts + crash_timeouts + extra_timeouts) * election_timeout;
         if world.now <= deadline {
             continue;
         }

@@ -152,6 +152,13 @@ impl FaultSchedule {
         self.effective.len() as u64
     }
 
+    /// The number of faults that have begun beyond the planned ones, because too few were effective. The count stops
+    /// where even kills have had no effect, so that a deadline which depends on it always comes.
+    pub(crate) fn extra_count(&self, options: &Options) -> u64 {
+        let begun = (self.begun.len() as u64).min(MANY_DRAWS + EFFECTIVE_FAULTS_MIN);
+        begun.saturating_sub(options.faults)
+    }
+
     /// The number of effective faults, by the name of their kind.
     pub(crate) fn effective_by_kind(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.effective_counts.iter().map(|(kind, count)| (kind.name(), *count))
