@@ -235,6 +235,12 @@ fn a_run_gets_time_for_the_faults_that_replace_ineffective_ones() {
     assert_eq!(run(1_799_104_021_012_296, Keep::Nothing).failure, None);
 }
 
+/// In this seed, another program fills a disk in the middle of a merge.
+#[test]
+fn space_that_a_member_frees_on_a_shared_disk_becomes_free() {
+    assert_eq!(run(1_799_104_727_003_149, Keep::Nothing).failure, None);
+}
+
 /// The hash is over every event of the run, so equal hashes are equal runs.
 #[test]
 fn a_seed_gives_the_same_run_in_another_process() {

@@ -44,11 +44,19 @@ impl DiskSpace {
     }
 
     /// Updates the recorded size of the database, and with it the capacity that remains for files.
+    ///
+    /// A write of the simulated database never fails. If it has not fit beside another program's files, that program
+    /// counts as having got less. Otherwise the member would owe space, and what it frees would seem to vanish.
     pub(crate) fn recount(&self, disk: &SimDisk, store: Option<&MemStore>) {
-        if self.capacity().is_some() {
-            self.database.set(store.map_or(0, MemStore::bytes));
-            self.apply_capacity(disk);
+        if self.capacity().is_none() {
+            return;
         }
+
+        self.database.set(store.map_or(0, MemStore::bytes));
+        if let Some(capacity) = self.capacity_while_shared.get() {
+            self.capacity_while_shared.set(Some(capacity.max(self.used_bytes(disk))));
+        }
+        self.apply_capacity(disk);
     }
 
     /// The free bytes, if the disk has a capacity.
