@@ -146,7 +146,7 @@ mod tests {
         let mut sections = page::procedures().unwrap();
         run.for_each(|section| drop(sections.remove(*section)));
         assert!(sections.is_empty(), "no script runs {sections:#?}");
-        assert!(page::text("migration.md").unwrap().contains("were followed by hand, and no test repeats that"));
+        assert!(page::text("migration.md").unwrap().contains("were followed once, and no test repeats them"));
     }
 
     #[test]
