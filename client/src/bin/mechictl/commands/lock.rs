@@ -119,7 +119,9 @@ async fn leave(session: &Session, candidate: &Candidate) -> Result<bool, Exit> {
     tokio::select! {
         biased;
         left = candidate.leave() => left.map_err(|error| failed(session, &error)),
-        () = interruption => Err(Exit::new(ERROR, "interrupted while leaving: the key may stay until its lease expires")),
+        () = interruption => {
+            Err(Exit::new(ERROR, "interrupted while leaving: the key may stay until its lease expires"))
+        }
     }
 }
 
