@@ -129,6 +129,11 @@ fn an_integer_may_have_quotes_a_fraction_of_zeros_and_an_exponent() {
             ("-1.4E+1", Some(-14)),
             ("-0.0", Some(0)),
             ("1e18", Some(1_000_000_000_000_000_000)),
+            ("7587869753501000001.0", Some(7_587_869_753_501_000_001)),
+            ("1.000000000000000001e18", Some(1_000_000_000_000_000_001)),
+            ("9007199254740993.0", Some(9_007_199_254_740_993)),
+            ("1.00000000000000000001", None),
+            ("1e-400", None),
             ("9223372036854775807", Some(i64::MAX)),
             ("-9223372036854775808", Some(i64::MIN)),
             ("9223372036854775808", None),
@@ -140,8 +145,6 @@ fn an_integer_may_have_quotes_a_fraction_of_zeros_and_an_exponent() {
         ] {
             assert_eq!([id(number), id(&format!("\"{number}\""))], [wanted; 2], "{:?}: {number}", server.kind);
         }
-        assert_eq!(id(r#""9007199254740993.0""#), Some(9_007_199_254_740_993));
-        assert!(id("9007199254740993.0").is_none_or(|id| id == 9_007_199_254_740_993), "it is rounded");
     });
 }
 

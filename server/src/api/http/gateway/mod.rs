@@ -16,6 +16,7 @@ mod origin;
 
 // The translation between JSON and protobuf.
 mod json_objects;
+mod integers;
 mod request;
 mod json;
 mod transcode;

@@ -6,6 +6,7 @@
 //! So two serde visitors write the wire form directly while the JSON is parsed. `MessageReader` reads an object, and
 //! calls `FieldReader` for the value of each field. `FieldReader` calls `MessageReader` in turn for a nested message.
 
+use super::integers::{parse_integer, with_plain_integers};
 use super::json_objects::BYTE_ORDER_MARK;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
@@ -36,7 +37,10 @@ pub fn to_protobuf(message_type: MessageDescriptor, text: Bytes) -> Result<Bytes
         return Ok(Bytes::new());
     }
 
-    match read_message(&message_type, text) {
+    // The reader refuses floats. Requests rarely have any, so only a refused text is searched for them.
+    let result = read_message(&message_type, text).or_else(|_| read_message(&message_type, &with_plain_integers(text)));
+
+    match result {
         Ok(message) => Ok(message.into()),
         Err(error) => Err(Status::invalid_argument(format!("the body is no {} in JSON: {error}", message_type.name()))),
     }
@@ -202,16 +206,9 @@ impl<'de> Visitor<'de> for FieldReader<'_> {
         self.write_integer(number.into())
     }
 
-    fn visit_f64<E: Error>(self, number: f64) -> Result<Presence, E> {
-        let text = format!("{number:e}");
-
-        // A number with more digits than a float can represent may have been rounded, and could then identify the wrong
-        // lease or revision. So it is refused.
-        let mantissa_digits = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
-        if mantissa_digits > f64::DIGITS as usize {
-            return Err(self.invalid());
-        }
-        self.write_decimal(&text)
+    /// No field holds a fraction, and a float that looks like an integer may have been rounded.
+    fn visit_f64<E: Error>(self, _: f64) -> Result<Presence, E> {
+        Err(self.invalid())
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Presence, E> {
@@ -260,35 +257,4 @@ fn decode_base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
     } else {
         engine.decode(text)
     }
-}
-
-/// Parses a decimal number whose value is an integer, such as `-7`, `1.0` or `2.5e3`. No float is used, so nothing is
-/// rounded.
-fn parse_integer(text: &str) -> Option<i128> {
-    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let exponent = exponent.parse::<i32>().ok()?;
-
-    let is_negative = mantissa.starts_with('-');
-    let unsigned = mantissa.strip_prefix(['-', '+']).unwrap_or(mantissa);
-    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
-    if !is_digits(whole) || !is_digits(fraction) {
-        return None;
-    }
-
-    // The value is `significant` followed by `zeros` zeros: 2.50e3 is 25 with two zeros.
-    let digits = [whole, fraction].concat();
-    let significant = digits.trim_end_matches('0');
-    if significant.is_empty() {
-        return Some(0);
-    }
-    let zeros = i64::from(exponent) + whole.len() as i64 - significant.len() as i64;
-
-    // A negative number of zeros means that the value has a fraction.
-    let scale = 10_i128.checked_pow(u32::try_from(zeros).ok()?)?;
-    let magnitude = significant.parse::<i128>().ok()?.checked_mul(scale)?;
-    Some(if is_negative { -magnitude } else { magnitude })
-}
-
-fn is_digits(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
