@@ -529,6 +529,58 @@ def test_objects_that_a_running_deletion_takes_after_the_plan_come_back_too(stor
     assert store.all() == WHOLE_SHOP
 
 
+@pytest.mark.parametrize(
+    ("prefix", "words", "advice"),
+    [
+        ("/registry", "--prefix /registry/pods/shop/", "with --namespace"),
+        ("/registry", "/registry/pods/shop/p", "with --namespace"),
+        ("/registry", "--prefix /registry/secrets/", "with --namespace"),
+        ("/registry", "--prefix /registry/pods/ --namespace shop", "includes /registry/namespaces/shop"),
+        ("/registry", "--namespace shop --only-deleted", "without --only-deleted"),
+        ("/k8s/a", "--prefix /k8s/a/pods/", "includes /k8s/a/namespaces/shop"),
+        ("/k8s/a", "--prefix /k8s/a/example.com/", "includes /k8s/a/namespaces/shop"),
+    ],
+)
+def test_no_selection_restores_objects_into_a_namespace_that_stays_terminating(store, prefix, words, advice):
+    namespace = f"{prefix}/namespaces/shop".encode()
+    objects = {
+        f"{prefix}/pods/shop/p".encode(): kubernetes_object("Pod", "p"),
+        f"{prefix}/example.com/widgets/shop/w".encode(): kubernetes_object("Widget", "w"),
+        f"{prefix}/secrets/shop/s".encode(): b"k8s:enc:aescbc:v1:key:\xff",
+    }
+    whole = {namespace: SHOP[NAMESPACE], **objects}
+    good = store.put(whole)
+
+    store.put({namespace: kubernetes_object("Namespace", "n", namespace="", **MARK)})
+    for key in objects:
+        store.ctl(f"del {key.decode()}")
+
+    assert advice in store.undo(f"{words} --to {good} {QUICKLY}", 1)
+    assert list(store.all()) == [namespace]
+
+    store.undo(f"--namespace shop --prefix {prefix}/ --to {good} {QUICKLY}")
+    assert store.all() == {key: (value, 0) for key, value in whole.items()}
+
+
+def test_a_user_who_may_not_read_a_namespace_restores_its_objects_with_a_warning(store):
+    good = store.put(SHOP)
+    store.ctl("del /registry/pods/shop/p")
+    for line in [
+        "user add root:secret",
+        "user add pods:secret",
+        "user grant-role root root",
+        "role add pods",
+        "role grant-permission pods --prefix readwrite /registry/pods/",
+        "user grant-role pods pods",
+        "auth enable",
+    ]:
+        store.ctl(line)
+
+    said = store.undo(f"--user pods:secret --prefix /registry/pods/ --to {good} {QUICKLY}")
+    assert "you may not read the objects' namespaces" in said
+    assert "Pod" in store.ctl("--user pods:secret get /registry/pods/shop/p")
+
+
 def test_a_deletion_timestamp_is_written_only_on_request(store):
     store.put(SHOP)
     held = list(deletion_steps(store))[1]

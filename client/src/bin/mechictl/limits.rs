@@ -81,7 +81,7 @@ pub(crate) const UNDO_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// For how many leases an undo caches whether they exist. A full cache is cleared.
 pub(crate) const UNDO_LEASES_MAX: usize = 100_000;
 /// An undo is refused if it brings back more Kubernetes objects than this, or if its plan has more owner references
-/// than this.
+/// or namespaces than this.
 pub(crate) const UNDO_OWNERSHIPS_MAX: usize = 3_000_000;
 /// How many levels of Kubernetes owners an undo writes in separate steps. All higher levels share one step.
 pub(crate) const UNDO_OWNER_DEPTH_MAX: u8 = 8;

@@ -7,11 +7,12 @@
 //!
 //! In reading order: `source` and `file` (the old and the present keys), `old` and `deletion` (which old state), `plan`
 //! (the difference), `quotas` and `room` (whether it fits), `report` (the output), `journal` (resuming an interrupted
-//! undo), `write` (guarded transactions), `objects` and `order` (what Kubernetes needs).
+//! undo), `write` (guarded transactions), `objects`, `namespaces` and `order` (what Kubernetes needs).
 
 mod deletion;
 mod file;
 mod journal;
+mod namespaces;
 mod objects;
 mod old;
 mod order;
@@ -35,8 +36,9 @@ use journal::{Identity, Journal};
 use mechi_client::pb::RangeResponse;
 use mechi_client::{Client, Delete, Get, Keys, Kind, Txn};
 use mechi_text::moment::{self, Moment};
+use namespaces::KUBERNETES_PREFIX;
 use old::Chooser;
-use plan::{Goal, KUBERNETES_PREFIX, Plan, Scope};
+use plan::{Goal, Plan, Scope};
 use report::Report;
 use std::io::{BufRead, IsTerminal, Read};
 use tokio::signal::unix::{SignalKind, signal};
@@ -221,7 +223,8 @@ fn announce_resumption(journal: &Journal) {
     let settled = journal.earlier.as_ref().map_or(0, |earlier| earlier.changes);
     let path = journal.path.display();
     complain(&format!(
-        "this finishes the plan of {began}, of which {settled} keys were done. To compare all keys anew, delete {path}"
+        "this finishes the plan of {began}, of which at least {settled} keys were done. To compare all keys anew, \
+         delete {path}"
     ));
 }
 

@@ -3,6 +3,7 @@
 //! The plan is stored in an unnamed temporary file, including the old values. So it need not fit into memory, and the
 //! undo writes exactly what it has shown to the user.
 
+use super::namespaces::{KUBERNETES_PREFIX, Namespaces};
 use super::objects::{self, Object};
 use super::report::{Left, Progress, Report};
 use super::source::{Pages, Source, retried};
@@ -18,9 +19,6 @@ use prost::Message;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
-
-/// Where kube-apiserver keeps its objects by default.
-pub(super) const KUBERNETES_PREFIX: &str = "/registry/";
 
 /// Which changes are undone.
 pub(super) struct Scope {
@@ -165,7 +163,7 @@ impl Plan {
 
             planner.compare(key, then.as_ref(), now.as_ref()).await?;
         }
-        planner.finish()
+        planner.finish().await
     }
 
     /// Reads all changes again.
@@ -287,18 +285,61 @@ impl<'a> Planner<'a> {
         let Some(mut change) = self.respect_leases(change, now).await? else { return Ok(()) };
         self.report.change(&change, now);
         change.is_returning = change.object().is_some_and(|object| !object.is_stored_in(now));
-        self.namespaces.add_returning(&change);
+        self.note_affected_namespace(&change)?;
         self.add(&change)
     }
 
     fn note_namespaces(&mut self, key: &[u8], then: Option<&KeyValue>, now: Option<&KeyValue>) {
-        self.namespaces.add(key, then, now);
+        if objects::folder(key) == b"namespaces" && (is_terminating(then) || is_terminating(now)) {
+            self.namespaces.add_terminating(key);
+        }
 
         if !self.plan.has_namespace
             && let Some(name) = &self.scope.namespace
         {
             self.plan.has_namespace = key.split(|byte| *byte == b'/').any(|part| part == name.as_bytes());
         }
+    }
+
+    /// Notes the namespace that `change` restores, or into which it restores an object.
+    fn note_affected_namespace(&mut self, change: &Change) -> Result<(), String> {
+        let namespace = match change.object() {
+            Some(_) if !change.is_returning => return Ok(()),
+            Some(object) if object.is_namespace() => {
+                self.namespaces.add_returning_namespace(&change.key);
+                return Ok(());
+            }
+            Some(object) => object.namespace,
+            None if change.is_opaque() && change.seen == 0 => objects::folder(&change.key).to_vec(),
+            None => return Ok(()),
+        };
+
+        if namespace.is_empty() {
+            return Ok(());
+        }
+        self.namespaces.add_returning_object(&change.key, &namespace, &self.scope.keys)
+    }
+
+    /// Fails if the plan restores objects into a namespace that Kubernetes would empty again.
+    async fn check_namespaces(&self) -> Result<(), String> {
+        if let Some(name) = self.namespaces.find_selected_terminating().map(shown) {
+            if self.scope.namespace_key().is_none() {
+                return Err(format!(
+                    "the namespace {name} was or is being deleted, so its objects would not stay: undo that with \
+                     --namespace"
+                ));
+            }
+
+            // That flag would leave the terminating Namespace object as it is.
+            if self.scope.only_deleted && self.is_being_emptied {
+                return Err(format!(
+                    "the namespace {name} is being deleted, so its objects would not stay: undo that without \
+                     --only-deleted"
+                ));
+            }
+        }
+
+        self.namespaces.check_unselected(self.session).await
     }
 
     /// Applies the rules for keys with leases. Returns the change, without its lease if that is gone, or `None` if the
@@ -333,11 +374,11 @@ impl<'a> Planner<'a> {
         write_record(&mut self.out, change).map_err(temporary_file_error)
     }
 
-    fn finish(mut self) -> Result<Plan, String> {
+    async fn finish(mut self) -> Result<Plan, String> {
         self.out.flush().map_err(temporary_file_error)?;
 
-        if self.scope.namespace_key().is_none() && !self.scope.terminating {
-            self.namespaces.check()?;
+        if !self.scope.terminating {
+            self.check_namespaces().await?;
         }
         if self.skipped_count > 0 {
             let count = self.skipped_count;
@@ -403,47 +444,6 @@ impl Scope {
 
         let value = change.value.as_deref().or(now.map(|now| &now.value[..])).unwrap_or_default();
         objects::is_in(namespace, &change.key, value)
-    }
-}
-
-/// Detects that an undo without `--namespace` would restore objects into a terminating namespace, where Kubernetes
-/// would delete them again. Only an undo with `--namespace` can handle that, since it tracks all objects of the
-/// namespace.
-#[derive(Default)]
-struct Namespaces {
-    /// The names of the namespaces that were terminating in the old state, or are now.
-    terminating: Vec<Vec<u8>>,
-    /// The hashed names of the namespaces that the plan restores, or into which it restores an object.
-    affected: HashSet<u64>,
-}
-
-impl Namespaces {
-    fn add(&mut self, key: &[u8], then: Option<&KeyValue>, now: Option<&KeyValue>) {
-        if objects::folder(key) != b"namespaces" {
-            return;
-        }
-
-        let has_room = self.terminating.len() < UNDO_OWNERSHIPS_MAX;
-        if has_room && (is_terminating(then) || is_terminating(now)) {
-            self.terminating.push(objects::name(key).to_vec());
-        }
-    }
-
-    fn add_returning(&mut self, change: &Change) {
-        if let Some(object) = change.object().filter(|_| change.is_returning) {
-            let name = if object.is_namespace() { objects::name(&change.key) } else { &object.namespace };
-            self.affected.insert(objects::hash(name));
-        }
-    }
-
-    fn check(&self) -> Result<(), String> {
-        match self.terminating.iter().find(|name| self.affected.contains(&objects::hash(name))) {
-            Some(name) => Err(format!(
-                "the namespace {} was or is being deleted, so its objects would not stay: undo that with --namespace",
-                shown(name)
-            )),
-            None => Ok(()),
-        }
     }
 }
 
