@@ -30,7 +30,7 @@ pub(super) fn accept(partial: Partial, allows_loss: bool, notes: &mut Vec<String
     ensure!(
         allows_loss || losses.is_empty(),
         "some data has no intact copy here, so nothing was exported:\n{}\nExport another member, or restore a backup. \
-         Otherwise --allow-loss saves the other {} keys; --without-log saves the last complete state, if there is one",
+         Otherwise --allow-loss saves {} keys anyway; --without-log saves the last complete state, if there is one",
         lines.join("\n"),
         state.mvcc.live_keys()
     );

@@ -83,8 +83,8 @@ impl Bootstrap {
         tracing::info!(
             cluster = format!("{:x}", identity.cluster_id),
             member = format!("{:x}", identity.member_id),
-            "the data directory says which member of which cluster this is: --initial-cluster, --initial-cluster-state \
-             and --initial-cluster-token are ignored"
+            "the data directory says which member of which cluster this is: --initial-cluster only adds addresses to \
+             dial, and --initial-cluster-state and --initial-cluster-token are ignored"
         );
         claims::check_founder(config, &identity)?;
 
