@@ -16,7 +16,14 @@ if [ "${1:?--build or a folder}" = --build ]; then
   { echo "$start -- --help" && grep '^cargo build' "$readme"; } | while read -r build; do
     RUSTC_WRAPPER='' CARGO_TERM_COLOR=never $build 2>&1 | tee >(cat >&2) | awk '$1 == "Compiling" && !seen[$2, $3]++'
   done >"$home/compiled"
-  if sort "$home/compiled" | uniq -d | grep .; then echo "the README's builds compile these twice" >&2 && exit 1; fi
+
+  # The second build must also compile those of its crates that the first one needed only for build scripts.
+  cargo tree --locked --edges normal,no-proc-macro --prefix none -p mechi-server -p mechi-client |
+    awk '{ print "Compiling", $1, $2 }' >"$home/linked"
+  if sort "$home/compiled" | uniq -d | grep -wFf "$home/linked"; then
+    echo "the README's builds compile these twice" >&2 && exit 1
+  fi
+
   if grep -qa FAILPOINTS target/release/mechi; then echo "the release build has failpoints" >&2 && exit 1; fi
   set -- target/release
 fi
