@@ -33,8 +33,8 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Rewrites each unquoted number whose value is an integer of 64 bits in plain digits: `2.5e3` becomes `2500`. All other
-/// text stays as it is, even if it is not JSON.
+/// Rewrites each unquoted number whose value is an integer of 64 bits in plain digits: `2.5e3` becomes `2500`. All
+/// other text stays as it is, even if it is not JSON.
 pub(super) fn with_plain_integers(text: &[u8]) -> Vec<u8> {
     let mut rewritten = Vec::with_capacity(text.len());
     let mut rest = text;
