@@ -204,8 +204,8 @@ impl Worker {
         if std::mem::take(&mut *self.backpressure.peer_needs_snapshot.lock()) {
             self.keeper.want_snapshot(&self.hooks);
         }
-        if self.hooks.pins.take_lack_of_room() {
-            self.keeper.fetch_lacked_room();
+        if self.hooks.pins.take_unpinned() {
+            self.keeper.files_unpinned();
         }
         for id in self.hooks.database.store.take_damaged() {
             let error = Fatal::EngineLost(format!("a block of generation {id} is damaged"));

@@ -5,6 +5,8 @@
 //! - It was offered to a peer. The peer may vanish, so this pin expires unless the peer keeps requesting files.
 //! - This member is fetching it. This pin lasts until the member fetches another snapshot, or lacks the room.
 //! - A local reader, such as a backup, holds it. This pin lasts until its [`Held`] is dropped.
+//!
+//! When an offer or a hold ends, or a fetch lacks room, the keeper removes the files that only this pin has kept.
 
 use crate::limits::{PEER_PINS_MAX, PEER_SNAPSHOT_SILENCE};
 use mechi_core::snapshot::chunk::Chunk;
@@ -29,10 +31,20 @@ struct State {
     offered: Vec<Offered>,
     /// The files of the snapshot that this member fetches or is about to install.
     fetching: BTreeSet<String>,
-    /// A fetch has lacked room, and the keeper has not learned of it yet.
-    has_lacked_room: bool,
     /// The files of [`Held`] snapshots.
     held: Vec<BTreeSet<String>>,
+    /// An offer or a hold has ended, or a fetch has lacked room, and the keeper has not learned of it yet.
+    has_unpinned: bool,
+}
+
+impl State {
+    fn drop_expired_offers(&mut self, now: Instant) {
+        let count = self.offered.len();
+        self.offered.retain(|offered| offered.expires_at > now);
+        if self.offered.len() < count {
+            self.has_unpinned = true;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -45,9 +57,8 @@ struct Offered {
 impl Pins {
     /// Whether a file must stay. This does no I/O.
     pub fn is_pinned(&self, name: &str) -> bool {
-        let now = Instant::now();
         let mut state = self.state.lock();
-        state.offered.retain(|offered| offered.expires_at > now);
+        state.drop_expired_offers(Instant::now());
 
         state.fetching.contains(name.strip_suffix(PART).unwrap_or(name))
             || state.offered.iter().any(|offered| offered.names.contains(name))
@@ -69,6 +80,7 @@ impl Pins {
         state.offered.retain(|offered| offered.manifest_name != manifest_name);
         if state.offered.len() >= PEER_PINS_MAX {
             state.offered.remove(0);
+            state.has_unpinned = true;
         }
 
         state.offered.push(Offered { manifest_name, names: file_names(manifest), expires_at: Instant::now() + time });
@@ -102,12 +114,14 @@ impl Pins {
     pub(crate) fn fetch_lacked_room(&self) {
         let mut state = self.state.lock();
         state.fetching.clear();
-        state.has_lacked_room = true;
+        state.has_unpinned = true;
     }
 
-    /// Whether a fetch has lacked room since the last call.
-    pub(crate) fn take_lack_of_room(&self) -> bool {
-        std::mem::take(&mut self.state.lock().has_lacked_room)
+    /// Whether an offer or a hold has ended since the last call, or a fetch has lacked room.
+    pub(crate) fn take_unpinned(&self) -> bool {
+        let mut state = self.state.lock();
+        state.drop_expired_offers(Instant::now());
+        std::mem::take(&mut state.has_unpinned)
     }
 }
 
@@ -123,6 +137,7 @@ impl Drop for Held {
         let mut state = self.pins.state.lock();
         let position = state.held.iter().position(|names| *names == self.names);
         state.held.swap_remove(position.expect("only its guard removes a hold"));
+        state.has_unpinned = true;
     }
 }
 

@@ -87,6 +87,32 @@ async fn a_follower_that_installs_a_snapshot_under_load_gets_entries_without_a_t
     panic!("no verdict: only {installs} snapshots were installed");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_was_sent_and_then_replaced_is_removed_without_further_writes() {
+    let cluster = Cluster::direct(Kind::Mechi, None, 3, &["--snapshot-log-bytes=1MiB"]).expect("they start");
+    let follower = &cluster.members[(cluster.leader().await.expect("a leader") + 1) % 3];
+
+    // The leader may still have the entries that the follower lacks, so not every round installs a snapshot.
+    for _ in 0..30 {
+        follower.must_stop();
+        let leader = &cluster.members[cluster.leader().await.expect("a leader")];
+        let mut client = leader.client().await;
+        make_two_snapshots(leader, &mut client).await;
+
+        follower.spawn().expect("starts");
+        follower.call(async |mut client| client.get("key").await).await;
+        if !leader.log().contains("sent database snapshot") {
+            continue;
+        }
+
+        make_two_snapshots(leader, &mut client).await;
+        let manifests = || files::named(&leader.data_dir().join("member/snap"), ".snap");
+        until("the leader keeps only its two newest snapshots", async || manifests().len() <= 2).await;
+        return;
+    }
+    panic!("no verdict: no snapshot was sent");
+}
+
 async fn make_two_snapshots(server: &Server, client: &mut Client) {
     // Without compaction, each snapshot would be larger than the last.
     let revision = until("a put", async || client.put("key", "").await).await;

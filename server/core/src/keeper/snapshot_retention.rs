@@ -88,15 +88,16 @@ impl<D: Disk> Keeper<D> {
         Ok(())
     }
 
-    /// Notes that a peer's snapshot has not fit on the disk. The files of interrupted fetches may be what takes its
-    /// room, so the next step removes them.
+    /// Notes that the host no longer needs some files, such as those of a snapshot that it has sent, or of a fetch that
+    /// has lacked room. The next step removes the files that no kept snapshot uses.
     ///
-    /// This cannot wait for the member's own next snapshot: a member that has fallen behind takes none.
-    pub fn fetch_lacked_room(&mut self) {
+    /// This cannot wait for the member's own next snapshot. A member that has fallen behind takes none, and the files
+    /// may take the room that it needs to catch up.
+    pub fn files_unpinned(&mut self) {
         self.snapshotting.may_have_leftovers = true;
     }
 
-    /// Does the removal that [`Self::fetch_lacked_room`] has planned, unless a snapshot or a repair may use the files.
+    /// Does the removal that [`Self::files_unpinned`] has planned, unless a snapshot or a repair may use the files.
     pub(super) fn remove_leftovers(&mut self, host: &impl Host) -> Result<(), Fatal> {
         if !self.snapshotting.may_have_leftovers || self.may_need_unlisted_files() {
             return Ok(());

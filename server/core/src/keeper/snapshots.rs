@@ -38,7 +38,7 @@ pub(super) struct Snapshotting<D> {
     pub(super) failure: Option<Failure>,
     /// The size of the WAL between the two kept snapshots; `None` if they were taken before the last restart.
     pub(super) older_log_bytes: Option<u64>,
-    /// A fetch has lacked room, and the files that no snapshot uses were not removed since.
+    /// A pin has ended, and the files that no snapshot uses were not removed since.
     pub(super) may_have_leftovers: bool,
     pub(super) pause: Pause,
 }

@@ -360,7 +360,7 @@ fn the_chunks_of_an_interrupted_fetch_stay_until_a_fetch_lacks_room() {
     member.run_seconds(&mut keeper, 30);
     assert_eq!(disk.list("snap").unwrap().len(), own_files.len() + 1, "the fetch may resume");
 
-    keeper.fetch_lacked_room();
+    keeper.files_unpinned();
     member.step(&mut keeper);
     assert_eq!(disk.list("snap").unwrap(), own_files);
 }

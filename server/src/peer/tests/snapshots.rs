@@ -1,8 +1,10 @@
 //! Transfers of snapshots: complete, interrupted, damaged, with missing files, and in quick succession.
 
 use super::rig::*;
+use crate::limits::PEER_PINS_MAX;
 use crate::peer::Outgoing;
 use crate::storage::disk::RealDisk;
+use crate::storage::pinned_files::Pins;
 use futures_util::StreamExt;
 use futures_util::stream;
 use mechi_core::snapshot;
@@ -261,8 +263,30 @@ fn a_fetch_without_room_leaves_the_files_of_earlier_fetches_to_the_keeper() {
     assert_eq!(a.next(), Heard::Sent(b.id, false));
 
     assert!(!b.pins.is_pinned(&manifest.chunks[0].name()));
-    assert!(b.pins.take_lack_of_room());
-    assert!(!b.pins.take_lack_of_room());
+    assert!(b.pins.take_unpinned());
+    assert!(!b.pins.take_unpinned());
+}
+
+#[test]
+fn the_keeper_learns_once_of_each_hold_and_each_offer_that_ends() {
+    let ends = cluster(1, |_| {});
+    let mut manifest = snapshot(ends[0].dir.path(), 10, 2, &[1]);
+    let pins = Arc::<Pins>::default();
+
+    let held = pins.hold(&manifest);
+    assert!(!pins.take_unpinned());
+    drop(held);
+    assert!(pins.take_unpinned());
+    assert!(!pins.take_unpinned());
+
+    pins.offer(&manifest, Duration::ZERO);
+    assert!(pins.take_unpinned(), "the offer has expired");
+
+    for count in 1..=PEER_PINS_MAX + 1 {
+        manifest.meta.applied_index += 1;
+        pins.offer(&manifest, Duration::from_secs(3_600));
+        assert_eq!(pins.take_unpinned(), count > PEER_PINS_MAX, "with {count} offers");
+    }
 }
 
 #[test]

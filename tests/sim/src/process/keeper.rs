@@ -130,7 +130,7 @@ impl Process {
 
     /// Tells the keeper that a peer's snapshot has not fit on the disk.
     pub(crate) fn fetch_lacked_room(&mut self) {
-        self.keeper.fetch_lacked_room();
+        self.keeper.files_unpinned();
     }
 
     /// Finds a snapshot from which another member can be repaired, and returns its index. It must include the entry at
