@@ -117,7 +117,7 @@ fn main() -> Result<()> {
             continue;
         }
         if !has_users && matches!(operation, Operation::PutByAUser | Operation::PutByAUserOverTls) {
-            on_this_thread(enable_authentication(Config::new([server.endpoint()])))?;
+            on_this_thread(enable_authentication(Config::new([server.endpoint()]).request_timeout(DRAIN_MAX)))?;
             has_users = true;
         }
 
@@ -157,7 +157,11 @@ impl Load {
     /// Sends `count` operations, or watched puts of a similar cost. Returns the number of operations or events.
     fn run(&self, operation: Operation, shape: Shape, count: u64) -> Result<u64> {
         let anonymous = Config::new([self.endpoint.clone()]);
-        let library_puts = |config| library::puts(config, shape.clients() as u64, count).map(|()| count);
+        let library_puts = |config: Config| {
+            // Under valgrind on a busy machine, a put can outlast the client's default timeout.
+            let config = config.request_timeout(DRAIN_MAX);
+            library::puts(config, shape.clients() as u64, count).map(|()| count)
+        };
         let shuffled = Keys::Shuffled { next: 0, keys: self.operations };
 
         match operation {
