@@ -4,6 +4,8 @@ Only `./test --long` runs it.
 """
 
 import json
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -146,11 +148,18 @@ def test_patroni_keeps_its_primary(version: str, tmp_path: Path) -> None:
             started = "SELECT (pg_postmaster_start_time(), pg_is_in_recovery())::text"
             return key("leader"), ask(first, started), ask(second, started)
 
+        def patronictl(command: str) -> None:
+            line = [Path(sys.executable).with_name("patronictl"), "--config-file=first.yml", command, "--wait"]
+            subprocess.run(line, cwd=tmp_path, check=True, timeout=WAIT_SECONDS)
+
         before = identity()
         assert all(before)
         update = "UPDATE t SET n = n + 1 RETURNING n"
         with writing(f"PostgreSQL on etcd {version}", lambda _: ask(first, update)) as (times, progress):
+            # As in the manual: an etcd that is stopping can answer with an error on which Patroni demotes its primary.
+            patronictl("pause")
             cluster.take_over(progress)
+            patronictl("resume")
             # The primary reports its position in each round. A failover would have come within the lease's 20 s.
             for _ in range(25):
                 old = key("status")
