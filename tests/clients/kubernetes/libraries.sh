@@ -22,5 +22,6 @@ KUBEBUILDER_ASSETS=$(mechi-control envtest assets)
 export KUBEBUILDER_ASSETS
 cp -r --no-preserve=mode "$(go mod download -json sigs.k8s.io/controller-runtime@v0.25.3 | jq -r .Dir)" suites
 cd suites
-# The skipped tests download the real programs.
-go test -vet=off ./pkg/{client,cache,manager,controller,controller/controllerutil,builder,envtest} -ginkgo.skip='download binaries'
+# The skipped tests download the real programs. Beside other tests, the suite `cache` can outlast Go's default limit.
+go test -vet=off -timeout=30m ./pkg/{client,cache,manager,controller,controller/controllerutil,builder,envtest} \
+  -ginkgo.skip='download binaries'
