@@ -149,7 +149,8 @@ def test_patroni_keeps_its_primary(version: str, tmp_path: Path) -> None:
             return key("leader"), ask(first, started), ask(second, started)
 
         def patronictl(command: str) -> None:
-            line = [Path(sys.executable).with_name("patronictl"), "--config-file=first.yml", command, "--wait"]
+            program = [sys.executable, "-c", "from patroni.ctl import ctl; ctl()"]
+            line = [*program, "--config-file=first.yml", command, "--wait"]
             subprocess.run(line, cwd=tmp_path, check=True, timeout=WAIT_SECONDS)
 
         before = identity()
