@@ -106,11 +106,17 @@ async fn a_snapshot_that_was_sent_and_then_replaced_is_removed_without_further_w
         }
 
         make_two_snapshots(leader, &mut client).await;
-        let manifests = || files::named(&leader.data_dir().join("member/snap"), ".snap");
-        until("the leader keeps only its two newest snapshots", async || manifests().len() <= 2).await;
+        let snapshot_count = || files::named(&leader.data_dir().join("member/snap"), ".snap").len();
+
+        // On a slow machine, the pin may have ended before the last snapshot, which has then removed the sent one.
+        if snapshot_count() <= 2 {
+            continue;
+        }
+
+        until("the leader keeps only its newest snapshots", async || (1..=2).contains(&snapshot_count())).await;
         return;
     }
-    panic!("no verdict: no snapshot was sent");
+    panic!("no verdict: no sent snapshot has outlasted two newer ones");
 }
 
 async fn make_two_snapshots(server: &Server, client: &mut Client) {
