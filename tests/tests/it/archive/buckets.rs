@@ -162,8 +162,9 @@ async fn a_restore_survives_each_wrong_response_and_waits_out_throttling_but_ref
         assert!(mock.state().wrong.is_empty());
     }
 
-    // The pauses add up to about 5 s, and in the long tier to more than a minute.
-    mock.state().throttles = size::fixed(6, 28) as usize;
+    // A command says that it waits if a request fails after 2 s. The pauses before the seventh failure take 3 to 6 s,
+    // depending on their jitter. In the long tier they add up to about a minute.
+    mock.state().throttles = size::fixed(7, 28) as usize;
     let said = source.run("restore", &["--snapshot-file", &source.path("throttled.db")]).expect("it waits");
     assert!(said.contains("waiting for the bucket") && said.contains("SlowDown"), "{said}");
 
