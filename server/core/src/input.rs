@@ -14,7 +14,7 @@ pub struct Ticket(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// How much a member may still write, as the [`crate::keeper`] of its files reports it. All numbers are bytes.
+/// How much a member may still write, as the [`crate::keeper`] of its files reports it. All sizes are bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
     /// How much may be appended in total. Appends are throttled as this shrinks. It respects both the bound on the size
@@ -33,6 +33,8 @@ pub struct Room {
     pub installable: u64,
     /// The size of a snapshot of the member's data.
     pub snapshot: u64,
+    /// The last entry that was applied when the keeper measured. The sizes do not allow for later entries.
+    pub applied: Index,
 }
 
 impl Default for Room {
@@ -45,15 +47,8 @@ impl Default for Room {
             usable: u64::MAX,
             installable: u64::MAX,
             snapshot: 0,
+            applied: Index::MAX,
         }
-    }
-}
-
-impl Room {
-    /// The room that is left after appending this many `bytes` of entries.
-    #[must_use]
-    pub fn after(self, bytes: u64) -> Self {
-        Self { writable: self.writable.saturating_sub(bytes), growth: self.growth.saturating_sub(bytes), ..self }
     }
 }
 

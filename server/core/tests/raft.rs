@@ -2,6 +2,7 @@
 #![allow(missing_docs)]
 
 mod raft_net;
+mod raft_room;
 
 use goldenscript::{Command, Context, Runner};
 use mechi_core::limits::{GATHER_BYTES_MAX, LINGER_MS};

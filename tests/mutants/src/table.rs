@@ -435,7 +435,11 @@ pub const TABLE: &[Mutant] = &[
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
         &[Simulator(9, "V10")],
-        &[instead("raft/disk_room.rs", "self.read_report(message)", "()")],
+        &[instead(
+            "raft/disk_room.rs",
+            "self.take_report(sender, Report::of(message))",
+            "self.take_report(sender, Report { hint: UNLIMITED, ..Report::of(message) })",
+        )],
     ),
     mutant(
         "short_follower_left_behind",

@@ -78,6 +78,7 @@ pub const TABLE: &[SeededTest] = &[
     row("takeover's model",   "mechi_server", "every_history_decides_one_log",                 Deterministic, 0, 6),
     row("apply's model",      "model",        "applier_and_model_agree",                       Property,      0, 6),
     row("watches",            "mechi_core",   "watches_keep_their_guarantees",                 Property,      0, 6),
+    row("room of a quorum",   "raft",         "only_the_last_entry_exceeds_the_room",          Property,      0, 1),
     row("careless operator",  "it",           "no_sequence_of_slips",                          Processes,     1, 77),
     row("takeovers",          "it",           "a_takeover_with_kills_partitions",              Processes,     1, 119),
     row("tight takeovers",    "it",           "a_takeover_on_tight_disks",                     Processes,     0, 1),

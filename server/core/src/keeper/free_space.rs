@@ -136,14 +136,15 @@ impl<D: Disk> Keeper<D> {
         }
 
         let snapshot = headroom.snapshot_bytes;
+        let applied = usage.applied;
         if space.data.is_none() && space.wal.is_none() {
-            return Room { snapshot, ..Room::default() };
+            return Room { snapshot, applied, ..Room::default() };
         }
 
         let usable = headroom.usable_bytes;
         let growth = if is_short { 0 } else { headroom.growth_bytes / DISK_COPIES };
         let writable = if is_short { self.writable_while_short(headroom, is_reclaiming) } else { growth };
-        Room { writable, growth, is_short, usable, installable: headroom.installable_bytes, snapshot }
+        Room { writable, growth, is_short, usable, installable: headroom.installable_bytes, snapshot, applied }
     }
 
     /// The bytes of deletes and other entries without growth that a short member may append.

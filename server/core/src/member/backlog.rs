@@ -40,11 +40,6 @@ impl Backlog {
         }
     }
 
-    /// The bytes of the entries that wait.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes as u64
-    }
-
     /// Whether new commands are to be refused.
     pub(super) fn is_full(&self) -> bool {
         self.bytes > APPLY_BACKLOG_BYTES_MAX

@@ -195,8 +195,7 @@ impl Member {
             // The disk.
             Input::Persisted(ticket) => self.replica.persisted(ticket),
             Input::SnapshotMade { index, term } => self.replica.snapshot_made(index, term),
-            // The keeper's report does not count the entries that wait for apply.
-            Input::Room(room) => self.replica.set_room(room.after(self.backlog.bytes())),
+            Input::Room(room) => self.replica.set_room(room),
 
             // The other members.
             Input::Peer(message) => self.replica.peer(&message),

@@ -252,6 +252,7 @@ impl Replica {
     fn submit_waiting(&mut self, effects: &mut Vec<Effect>) {
         let leader = self.leader();
         self.proposals.set_leader(leader);
+        self.proposals.set_batch_bytes_max(self.node.batch_bytes_max());
         if self.node.refuses_growth() {
             self.proposals.refuse_growth(leader);
         }

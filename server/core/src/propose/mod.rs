@@ -22,7 +22,7 @@ use crate::outcome::Error;
 use crate::types::entry::{Entry, EntryKind};
 use crate::types::{MemberId, MonoMillis, Term};
 use bytes::Bytes;
-use forwarded::Forwarded;
+use forwarded::{Forwarded, ForwardedBatch};
 use mechi_proto::mechipb::{Batch, Command};
 use open_batches::{OpenBatches, OwnBatch};
 use waiting::Queue;
@@ -57,6 +57,10 @@ pub(crate) struct Proposals {
     wall_ms: i64,
     /// The term in which this member leads, as of the last [`Proposals::set_leader`].
     leading_term: Option<Term>,
+    /// Bytes of commands in a new batch. Its first command is taken even if it is larger.
+    batch_bytes_max: usize,
+    /// Whether forwarded batches took all the room at the last append. This leader's clients then come first.
+    is_clients_turn: bool,
 
     /// The commands of clients that are in no batch yet.
     client_commands: Queue,
@@ -80,6 +84,8 @@ pub(crate) struct BatchesToAppend {
     repeated_count: usize,
     /// The batches of other members.
     forwarded: Vec<BatchId>,
+    /// The room for further batches.
+    bytes_left: usize,
 }
 
 impl BatchesToAppend {
@@ -89,7 +95,14 @@ impl BatchesToAppend {
     }
 
     fn push_own(&mut self, batch: OwnBatch) {
+        self.bytes_left = self.bytes_left.saturating_sub(batch.data.len());
         self.own_numbers.push(batch.number);
+        self.data.push(batch.data);
+    }
+
+    fn push_forwarded(&mut self, batch: ForwardedBatch) {
+        self.bytes_left = self.bytes_left.saturating_sub(batch.data.len());
+        self.forwarded.push(batch.id);
         self.data.push(batch.data);
     }
 }
@@ -113,6 +126,8 @@ impl Proposals {
             now: MonoMillis::default(),
             wall_ms: 0,
             leading_term: None,
+            batch_bytes_max: usize::MAX,
+            is_clients_turn: false,
             client_commands: Queue::default(),
             own_commands: Queue::default(),
             open: OpenBatches::default(),
@@ -129,6 +144,11 @@ impl Proposals {
     /// Sets the wall clock for the next batches.
     pub(crate) fn set_wall_clock(&mut self, wall_ms: i64) {
         self.wall_ms = wall_ms;
+    }
+
+    /// Limits the size of the next batches of several commands.
+    pub(crate) fn set_batch_bytes_max(&mut self, bytes: u64) {
+        self.batch_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
 
     /// Advances both clocks, and gives up overdue commands.
@@ -241,31 +261,50 @@ impl Proposals {
     /// Takes the batches that this leader appends now. The caller reports the result with [`Proposals::appended`] or
     /// [`Proposals::not_appended`].
     ///
-    /// `bytes_max` is a soft limit on forwarded and new batches: the first command of a new batch is always taken.
+    /// Of the batches with clients' commands, only the last one may exceed `bytes_max`.
     pub(crate) fn take_for_log(&mut self, term: Term, bytes_max: u64) -> BatchesToAppend {
-        let mut taken = BatchesToAppend::default();
+        let bytes_left = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let mut taken = BatchesToAppend { bytes_left, ..BatchesToAppend::default() };
 
         // This member's open batches that the log of this term lacks.
         for batch in self.open.due_to_append(term, self.member, self.now) {
-            taken.push_own(batch);
-        }
-        taken.repeated_count = taken.own_numbers.len();
-
-        // The batches of other members.
-        let mut bytes_left = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        for batch in self.forwarded.take(bytes_left) {
-            bytes_left = bytes_left.saturating_sub(batch.data.len());
-            taken.forwarded.push(batch.id);
-            taken.data.push(batch.data);
-        }
-
-        // New batches of the waiting commands.
-        for source in [Source::Leader(term), Source::Clients] {
-            if let Some(batch) = self.open_batch(source, bytes_left) {
+            if taken.bytes_left > 0 {
                 taken.push_own(batch);
             }
         }
+        taken.repeated_count = taken.own_numbers.len();
+
+        // If the room is too small for all, the clients of the followers and those of the leader take turns.
+        if self.is_clients_turn {
+            self.take_new_batches(term, &mut taken);
+            self.take_forwarded(&mut taken);
+            self.is_clients_turn = false;
+        } else {
+            self.take_forwarded(&mut taken);
+            self.is_clients_turn = taken.bytes_left == 0;
+            self.take_new_batches(term, &mut taken);
+        }
         taken
+    }
+
+    /// Adds the batches of other members to `taken`, while it has room.
+    fn take_forwarded(&mut self, taken: &mut BatchesToAppend) {
+        for batch in self.forwarded.take(taken.bytes_left) {
+            taken.push_forwarded(batch);
+        }
+    }
+
+    /// Adds a batch of this leader's own commands to `taken`, and one of its clients' commands if `taken` has room.
+    fn take_new_batches(&mut self, term: Term, taken: &mut BatchesToAppend) {
+        if let Some(batch) = self.open_batch(Source::Leader(term), taken.bytes_left) {
+            taken.push_own(batch);
+        }
+
+        if taken.bytes_left > 0
+            && let Some(batch) = self.open_batch(Source::Clients, taken.bytes_left)
+        {
+            taken.push_own(batch);
+        }
     }
 
     /// Notes that the batches of `taken` are in this leader's log.
@@ -316,7 +355,7 @@ impl Proposals {
             Source::Leader(term) => (&mut self.own_commands, Some(term)),
         };
         let oldest_arrival = queue.oldest_arrival()?;
-        let commands = queue.take_batch(bytes_max);
+        let commands = queue.take_batch(bytes_max.min(self.batch_bytes_max));
 
         let number = self.open.next_number();
         let command_ids = commands.iter().map(|command| command.id).collect();
@@ -446,6 +485,25 @@ mod tests {
                 r#"RefuseBatch { to: MemberId(2), boot: 0, number: 0, why: "it does not begin as a batch does" }"#,
             ]
         );
+    }
+
+    #[test]
+    fn with_room_for_one_batch_the_clients_of_the_leader_and_of_a_follower_take_turns() {
+        let mut proposals = proposals();
+        proposals.set_leader(Leader::Own(4));
+        for number in 1..=2 {
+            proposals.offer(command(number));
+            proposals.forwarded(OTHER, command::encode(&Batch { member: 2, boot: 1, number, ..Default::default() }));
+        }
+
+        let mut authors = Vec::new();
+        for _ in 0..4 {
+            let taken = proposals.take_for_log(4, 1);
+            proposals.appended(&taken, 4);
+            assert_eq!(taken.data.len(), 1);
+            authors.push(MemberId(command::peek(&taken.data[0]).expect("a batch").member));
+        }
+        assert_eq!(authors, [OTHER, ME, OTHER, ME]);
     }
 
     #[test]

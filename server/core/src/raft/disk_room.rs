@@ -4,17 +4,22 @@
 //!
 //! A log has no gaps, so a follower that cannot store a put cannot store the delete after it either. The leader must
 //! therefore stop before its followers do. Each follower reports its [`Room`] in its responses to heartbeats, and the
-//! leader appends no more than a quorum has reported. If every possible quorum includes a short member, the leader
-//! refuses growth, and its heartbeats tell the followers to refuse growth from their own clients, too.
+//! leader appends only while a quorum has reported room. A vote carries a report too, so a new leader knows the room of
+//! a quorum before its first append. If every possible quorum includes a short member, the leader refuses growth, and
+//! its heartbeats tell the followers to refuse growth from their own clients, too.
+//!
+//! The last entry may exceed the room. Otherwise a put that is larger than the room would block all later commands,
+//! and never make a member short. The excess comes from the keeper's reserve for upkeep, so batches shrink with the
+//! room.
 //!
 //! If the quorum does not need a short follower, the follower stops accepting growth and falls behind, which preserves
 //! its reserved disk space. It cannot catch up from the log, because the deletes that would free space come after puts
 //! that it cannot store. So the leader *rescues* it with a snapshot, once the data has shrunk enough to fit. Until
 //! commits stall without it, neither entries nor a snapshot may take the room for that rescue.
 //!
-//! The reports use the fields `reject_hint` and `index`, which raft ignores in heartbeats and their responses. Older
-//! versions leave them 0, and count as having room. No report affects what is committed: a wrong or lost one only
-//! delays or refuses writes.
+//! The reports use the fields `reject_hint` and `index`, which raft ignores in these messages. Older versions leave
+//! them 0, and count as having room. No report affects what is committed: a wrong or lost one only delays or refuses
+//! writes.
 
 use super::Node;
 use crate::command;
@@ -28,6 +33,9 @@ use std::collections::BTreeMap;
 
 /// A follower that becomes short may still spend 1/n of its usable bytes on entries that were already in flight.
 const GRACE_FRACTION: u64 = 16;
+
+/// A batch of several commands takes at most 1/n of its author's room for growth.
+const BATCH_ROOM_FRACTION: u64 = 10;
 
 /// Election timeouts between two attempts of a short leader to hand over.
 const HAND_OVER_ELECTION_TIMEOUTS: u64 = 3;
@@ -51,13 +59,35 @@ const GROWTH_BASE: u64 = 2;
 #[derive(Default)]
 pub(super) struct Rooms {
     own: Room,
+    /// The offset in the log from which the room for growth in `own` counts.
+    measured_offset: u64,
     /// Bytes of growth that this member still takes from its leader although it is short.
     grace_bytes: u64,
     /// When this short follower began to block commits, by declining entries although the quorum needs it.
     needed_since: Option<MonoMillis>,
     /// The leader's term, if its last heartbeat said that it refuses growth.
     refusing_term: Option<Term>,
+    /// The report in the last vote that each member has given to this one.
+    votes: BTreeMap<MemberId, Report>,
     leading: Option<Leading>,
+}
+
+/// What a follower or a voter has said about its room.
+#[derive(Clone, Copy)]
+struct Report {
+    term: Term,
+    /// [`UNLIMITED`], [`SHORT`], or [`GROWTH_BASE`] plus its room for growth.
+    hint: u64,
+    /// Its [`Room::usable`], or its [`Room::installable`] if it is short.
+    usable: u64,
+    /// Its commit index. The room is for the entries after this one.
+    committed: Index,
+}
+
+impl Report {
+    fn of(message: &Message) -> Self {
+        Self { term: message.term, hint: message.reject_hint, usable: message.index, committed: message.commit }
+    }
 }
 
 /// A leader's view of its followers, for one term.
@@ -65,9 +95,7 @@ struct Leading {
     term: Term,
     since: MonoMillis,
     followers: BTreeMap<MemberId, Follower>,
-    /// The total size of the entries that the leader has appended in this term.
-    appended: u64,
-    /// The value of `appended` up to which a quorum has room.
+    /// The offset in the log up to which a quorum has room.
     limit: u64,
     /// Whether every quorum of responding members includes a short member.
     is_quorum_short: bool,
@@ -81,7 +109,7 @@ struct Leading {
 /// A follower's last report, and the state of its rescue.
 struct Follower {
     reported_at: MonoMillis,
-    /// The value of [`Leading::appended`] up to which it has room; `None` if it is short.
+    /// The offset in the leader's log up to which it has room; `None` if it is short.
     limit: Option<u64>,
     /// Its [`Room::usable`], or its [`Room::installable`] if it is short.
     usable: u64,
@@ -123,7 +151,22 @@ impl Node {
             self.rooms.needed_since = None;
         }
         self.rooms.own = room;
-        self.throttle.set_writable(self.now, room.writable);
+        self.rooms.measured_offset = self.raw.store().offset(room.applied.min(self.commit_index()));
+
+        // The throttle allows only for committed entries. If the others could stop a follower, it would decline the
+        // very entries that commit or replace them.
+        let writable = room.writable.saturating_sub(self.unmeasured_bytes(self.commit_index()));
+        self.throttle.set_writable(self.now, writable);
+    }
+
+    /// Bytes of the entries up to `index` that the keeper's last report does not allow for.
+    fn unmeasured_bytes(&self, index: Index) -> u64 {
+        self.raw.store().offset(index).saturating_sub(self.rooms.measured_offset)
+    }
+
+    /// This member's room for growth after the entry at `index`.
+    fn growth_after(&self, index: Index) -> u64 {
+        self.rooms.own.growth.saturating_sub(self.unmeasured_bytes(index))
     }
 
     /// Whether commands that need more space are refused.
@@ -143,23 +186,15 @@ impl Node {
 
     /// Bytes of entries that this leader may append now. There is no limit while it refuses growth, so deletes pass.
     pub(crate) fn appendable_bytes(&self) -> u64 {
-        match self.leading() {
-            Some(leading) if !self.refuses_growth() => {
-                // Allow at least 1 byte even if the leader itself has no room. Its own room is enforced by the throttle
-                // instead, which also triggers a transfer of leadership.
-                leading.limit.saturating_sub(leading.appended).min(self.rooms.own.growth.max(1))
-            }
-            _ => u64::MAX,
-        }
+        let Some(leading) = self.leading().filter(|_| !self.refuses_growth()) else { return u64::MAX };
+        let quorum_bytes = leading.limit.saturating_sub(self.raw.store().offset(self.last_index()));
+        quorum_bytes.min(self.growth_after(self.last_index()))
     }
 
-    /// Counts `bytes` of entries that this member appends.
-    pub(super) fn spend_room(&mut self, bytes: usize) {
-        self.throttle.spend(self.now, bytes);
-        self.rooms.own = self.rooms.own.after(bytes as u64);
-        if let Some(leading) = &mut self.rooms.leading {
-            leading.appended += bytes as u64;
-        }
+    /// Bytes of commands that this member may put into one batch. A batch cannot be split, and may reach the log when
+    /// other batches have taken most of the room.
+    pub(crate) fn batch_bytes_max(&self) -> u64 {
+        if self.refuses_growth() { u64::MAX } else { self.growth_after(self.last_index()) / BATCH_ROOM_FRACTION }
     }
 
     /// Whether this follower has room for the entries of an `append`. If a short follower accepts them, this also
@@ -215,56 +250,69 @@ impl Node {
         self.now.0 >= since.0 + self.config.election_timeout_ms()
     }
 
-    /// Adds what this member knows about room to raft's outgoing heartbeats and their responses.
+    /// Adds what this member knows about room to raft's outgoing heartbeats, their responses, and votes.
     pub(super) fn attach_room_reports(&mut self) {
         let is_quorum_short = self.leading().is_some_and(|leading| leading.is_quorum_short);
         let own = self.rooms.own;
+        let is_limited = own.growth < RAFT_NUMBER_MAX - GROWTH_BASE;
+        let committed = self.commit_index();
+
+        // The entries that have arrived since the last settle have no offset yet, and may be committed.
+        let arrived_bytes = self.raw.raft.raft_log.unstable.entries_size as u64;
+        let growth = self.growth_after(committed).saturating_sub(arrived_bytes);
 
         for message in &mut self.raw.raft.msgs {
-            match message.get_msg_type() {
-                MessageType::MsgHeartbeat if is_quorum_short => message.reject_hint = SHORT,
-                MessageType::MsgHeartbeatResponse if own.growth < RAFT_NUMBER_MAX - GROWTH_BASE => {
-                    let usable = if own.is_short { own.installable } else { own.usable };
-                    message.reject_hint = if own.is_short { SHORT } else { GROWTH_BASE + own.growth };
-                    message.index = usable.min(RAFT_NUMBER_MAX);
-                }
-                _ => {}
+            let kind = message.get_msg_type();
+            if kind == MessageType::MsgHeartbeat && is_quorum_short {
+                message.reject_hint = SHORT;
+            }
+
+            if is_limited && (kind == MessageType::MsgHeartbeatResponse || is_granted_vote(message)) {
+                let usable = if own.is_short { own.installable } else { own.usable };
+                message.reject_hint = if own.is_short { SHORT } else { GROWTH_BASE + growth };
+                message.index = usable.min(RAFT_NUMBER_MAX);
+                // raft ignores the commit index of a vote that has no `commit_term`.
+                message.commit = committed;
             }
         }
     }
 
-    /// Reads the room that another member has added to a heartbeat or its response.
+    /// Reads the room that another member has added to a heartbeat, its response, or a vote.
     pub(super) fn read_room(&mut self, message: &Message) {
-        let raft = &self.raw.raft;
-        match message.get_msg_type() {
-            MessageType::MsgHeartbeat if message.term >= raft.term => {
-                self.rooms.refusing_term = (message.reject_hint == SHORT).then_some(message.term);
-            }
-            MessageType::MsgHeartbeatResponse if message.term == raft.term => self.read_report(message),
-            _ => {}
+        let term = self.raw.raft.term;
+        let kind = message.get_msg_type();
+        let sender = MemberId(message.from);
+
+        if kind == MessageType::MsgHeartbeat && message.term >= term {
+            self.rooms.refusing_term = (message.reject_hint == SHORT).then_some(message.term);
+        }
+        if kind == MessageType::MsgHeartbeatResponse && message.term == term {
+            self.take_report(sender, Report::of(message));
+            self.judge_quorum();
+        }
+        if is_granted_vote(message) && message.term == term && self.members.conf.is_voter(sender) {
+            self.rooms.votes.insert(sender, Report::of(message));
         }
     }
 
-    fn read_report(&mut self, response: &Message) {
-        self.reset_rooms_on_new_term();
+    /// Updates this leader's view of a follower.
+    fn take_report(&mut self, member: MemberId, report: Report) {
         let raft = &self.raw.raft;
         let now = self.now;
         let Some(leading) = &mut self.rooms.leading else { return };
-        let Some(progress) = raft.prs().get(response.from) else { return };
+        let Some(progress) = raft.prs().get(member.0) else { return };
 
-        // The report may not account for the uncommitted entries yet, so add the reported room only to the committed
-        // bytes.
-        let committed_bytes = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
-        let limit = match response.reject_hint {
+        // A follower that lags needs its room for the entries that it lacks, before any new one.
+        let limit = match report.hint {
             UNLIMITED => Some(u64::MAX),
             SHORT => None,
-            hint => Some(committed_bytes.saturating_add(hint - GROWTH_BASE)),
+            hint => Some(raft.store().offset(report.committed).saturating_add(hint - GROWTH_BASE)),
         };
 
-        let follower = leading.followers.entry(MemberId(response.from)).or_insert(Follower {
+        let follower = leading.followers.entry(member).or_insert(Follower {
             reported_at: now,
             limit,
-            usable: response.index,
+            usable: report.usable,
             matched: progress.matched,
             stalled_since: now,
             rescue: Rescue::None,
@@ -272,7 +320,7 @@ impl Node {
         });
         follower.reported_at = now;
         follower.limit = limit;
-        follower.usable = response.index;
+        follower.usable = report.usable;
 
         let has_caught_up = progress.matched >= raft.raft_log.committed;
         if has_caught_up || follower.matched != progress.matched {
@@ -284,10 +332,9 @@ impl Node {
         let is_stalled =
             now.0 >= follower.stalled_since.0 + STALLED_ELECTION_TIMEOUTS * self.config.election_timeout_ms();
         let fits_all_data = follower.usable >= self.rooms.own.snapshot.saturating_mul(DISK_COPIES);
-        if is_stalled && !fits_all_data && response.reject_hint != UNLIMITED {
+        if is_stalled && !fits_all_data && report.hint != UNLIMITED {
             follower.limit = None;
         }
-        self.judge_quorum();
     }
 
     /// Notes that `member` has taken or declined the snapshot that it was offered.
@@ -341,21 +388,34 @@ impl Node {
         self.rooms.leading.as_ref().filter(|leading| self.is_raft_leader() && leading.term == self.raw.raft.term)
     }
 
-    /// Forgets the reports of an earlier term.
-    fn reset_rooms_on_new_term(&mut self) {
-        if self.leading().is_none() {
-            self.rooms.leading = self.is_raft_leader().then(|| Leading {
-                term: self.raw.raft.term,
-                since: self.now,
-                followers: BTreeMap::new(),
-                appended: 0,
-                limit: u64::MAX,
-                is_quorum_short: false,
-                next_hand_over: self.now,
-                committed: self.raw.raft.raft_log.committed,
-                committed_at: self.now,
-            });
+    /// Forgets the reports of an earlier term. A new leader begins with the reports in the votes that it has won.
+    pub(super) fn reset_rooms_on_new_term(&mut self) {
+        if !self.is_raft_leader() {
+            self.rooms.leading = None;
+            return;
         }
+        if self.leading().is_some() {
+            return;
+        }
+
+        let term = self.raw.raft.term;
+        self.rooms.leading = Some(Leading {
+            term,
+            since: self.now,
+            followers: BTreeMap::new(),
+            limit: 0,
+            is_quorum_short: false,
+            next_hand_over: self.now,
+            committed: self.commit_index(),
+            committed_at: self.now,
+        });
+
+        for (voter, report) in std::mem::take(&mut self.rooms.votes) {
+            if report.term == term {
+                self.take_report(voter, report);
+            }
+        }
+        self.judge_quorum();
     }
 
     fn is_recent(&self, time: MonoMillis) -> bool {
@@ -368,24 +428,26 @@ impl Node {
         let conf = &self.members.conf;
         let own = self.config.member;
 
-        // A follower that has had no time to report counts as having room.
+        // A follower that has had no time to report offers no room yet, but does not count as short.
         let responds = |member: MemberId| {
             let reported_at = leading.followers.get(&member).map_or(leading.since, |follower| follower.reported_at);
             member == own || self.is_recent(reported_at)
         };
         let limit_of = |member: MemberId| match leading.followers.get(&member) {
             Some(follower) => follower.limit,
-            None if member == own && self.rooms.own.is_short => None,
+            None if member != own => Some(0),
+            None if self.rooms.own.is_short => None,
             None => Some(u64::MAX),
         };
 
         let has_quorum = |limit: &u64| conf.has_quorum(|member| responds(member) && limit_of(member) >= Some(*limit));
         let limit = conf.all_voters().filter_map(limit_of).chain([u64::MAX]).filter(has_quorum).max();
 
-        // If no quorum responds at all, writes must fail for lack of a quorum, and not with an out-of-space error.
+        // If no quorum responds at all, the last limit stays. Writes must then fail for lack of a quorum, and not with
+        // an out-of-space error.
         let is_quorum_short = limit.is_none() && conf.has_quorum(responds);
         if let Some(leading) = &mut self.rooms.leading {
-            leading.limit = limit.unwrap_or(u64::MAX);
+            leading.limit = limit.unwrap_or(leading.limit);
             leading.is_quorum_short = is_quorum_short;
         }
     }
@@ -458,6 +520,10 @@ impl Node {
             }
         }
     }
+}
+
+fn is_granted_vote(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject
 }
 
 /// The total size of the entries of `append` that contain growth.

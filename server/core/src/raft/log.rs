@@ -18,6 +18,8 @@ pub(super) struct Log {
     /// The entry just before the first one in `entries`.
     before: EntryId,
     entries: VecDeque<Entry>,
+    /// The [offset](Log::offset) of `before`, and then that of each of the `entries`.
+    offsets: VecDeque<u64>,
     /// The sum of [`memory_bytes`] over `entries`.
     bytes: usize,
     initial_state: RaftState,
@@ -43,14 +45,19 @@ impl Log {
         hard_state: HardState,
         conf_state: ConfState,
     ) -> Self {
-        Self {
+        let mut log = Self {
             before: EntryId { index: before_index, term: before_term },
-            bytes: entries.iter().map(memory_bytes).sum(),
-            entries: entries.into(),
+            entries: VecDeque::with_capacity(entries.len()),
+            offsets: VecDeque::from([0]),
+            bytes: 0,
             initial_state: RaftState { hard_state, conf_state },
             snapshot: EntryId::default(),
             awaiting_snapshot: RefCell::default(),
+        };
+        for entry in entries {
+            log.push(entry);
         }
+        log
     }
 
     /// Notes a durable snapshot that ends with this entry.
@@ -72,6 +79,15 @@ impl Log {
     /// The bytes that the entries take in memory.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The bytes of data in all entries up to `index`, counted from the first entry that this process has had.
+    ///
+    /// The difference of two offsets is the data between two entries. An `index` outside the log in memory counts as
+    /// the nearer end of that log.
+    pub(super) fn offset(&self, index: Index) -> u64 {
+        let entry_count = index.clamp(self.before.index, self.last()) - self.before.index;
+        self.offsets[usize::try_from(entry_count).expect("the tail fits in memory")]
     }
 
     fn first(&self) -> Index {
@@ -99,16 +115,23 @@ impl Log {
 
         self.truncate(first.index);
         for entry in entries {
-            assert_eq!(entry.index, self.last() + 1, "the entries of one ready are contiguous");
-            self.bytes += memory_bytes(entry);
-            self.entries.push_back(entry.clone());
+            self.push(entry.clone());
         }
+    }
+
+    fn push(&mut self, entry: Entry) {
+        assert_eq!(entry.index, self.last() + 1, "the log has no gap");
+
+        self.offsets.push_back(self.offset(self.last()) + entry.data.len() as u64);
+        self.bytes += memory_bytes(&entry);
+        self.entries.push_back(entry);
     }
 
     /// Drops the entry at `from` and all after it.
     fn truncate(&mut self, from: Index) {
         while self.last() >= from {
             let dropped = self.entries.pop_back().expect("last() counts the entries");
+            self.offsets.pop_back();
             self.bytes -= memory_bytes(&dropped);
         }
     }
@@ -118,6 +141,7 @@ impl Log {
     pub(super) fn shrink(&mut self, last_droppable: Index, bytes_max: usize) {
         while self.bytes > bytes_max && self.first() <= last_droppable {
             let Some(dropped) = self.entries.pop_front() else { break };
+            self.offsets.pop_front();
             self.bytes -= memory_bytes(&dropped);
             self.before = EntryId { index: dropped.index, term: dropped.term };
         }
@@ -267,6 +291,21 @@ mod tests {
         assert_eq!((log.last(), log.term(2).unwrap()), (2, 2));
         assert!(is_unavailable(log.term(3)));
         assert_eq!(log.bytes, 2 * (10 + ENTRY_OVERHEAD_BYTES));
+    }
+
+    #[test]
+    fn offsets_count_the_data_of_the_entries_and_outlast_those_that_are_dropped() {
+        let offsets = |log: &Log| [3, 4, 5, 6, 7, 8].map(|index| log.offset(index));
+
+        let mut log = log((4, 2), &[(5, 2), (6, 2), (7, 2)]);
+        assert_eq!(offsets(&log), [0, 0, 10, 20, 30, 30]);
+
+        log.append(&[entry(6, 3, 1)]);
+        assert_eq!(offsets(&log), [0, 0, 10, 11, 11, 11]);
+
+        log.shrink(5, 0);
+        log.append(&[entry(7, 3, 5)]);
+        assert_eq!(offsets(&log), [10, 10, 10, 11, 16, 16]);
     }
 
     #[test]

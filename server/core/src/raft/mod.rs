@@ -212,7 +212,7 @@ impl Node {
     /// If [`Node::takes_proposals`] is false.
     pub(crate) fn propose(&mut self, batches: Vec<Bytes>) -> bool {
         assert!(self.takes_proposals(), "only a leader proposes");
-        self.spend_room(batches.iter().map(Bytes::len).sum());
+        self.throttle.spend(self.now, batches.iter().map(Bytes::len).sum());
         self.throttled_ticks = 0;
 
         let entries = batches.into_iter().map(|data| eraftpb::Entry { data, ..Default::default() }).collect();

@@ -37,7 +37,7 @@ impl Node {
             if self.is_throttled() || !self.has_room_for(&message) {
                 return;
             }
-            self.spend_room(message.entries.iter().map(|entry| entry.data.len()).sum());
+            self.throttle.spend(self.now, message.entries.iter().map(|entry| entry.data.len()).sum());
         }
 
         // Read the information that the sender has added in fields which raft does not use.
@@ -47,6 +47,7 @@ impl Node {
         }
 
         self.step_raft(message);
+        self.reset_rooms_on_new_term();
         self.redraw_timeout();
     }
 

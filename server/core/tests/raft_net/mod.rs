@@ -1,7 +1,7 @@
 //! Several replicas in one thread, with a network, disks and state machines that the test drives step by step.
 
 use mechi_core::command::{decode, encode};
-use mechi_core::effect::{Answer, Effect};
+use mechi_core::effect::{Answer, Effect, RoleKind};
 use mechi_core::input::Room;
 use mechi_core::input::{Ticket, Token};
 use mechi_core::member::replica::Replica;
@@ -32,6 +32,8 @@ pub(crate) struct Member {
     /// Handed out and not yet applied.
     committed: VecDeque<Entry>,
     pub(crate) applied: Index,
+    /// The data in the entries that it has applied since its start.
+    pub(crate) applied_bytes: u64,
     /// The configuration as it is applied.
     conf: Configuration,
     boot: u64,
@@ -47,6 +49,8 @@ pub(crate) struct Net {
     linger_ms: u64,
     now: MonoMillis,
     pub(crate) members: BTreeMap<u64, Member>,
+    /// The member that has led in each term.
+    pub(crate) leaders: BTreeMap<Term, u64>,
     /// In flight, oldest first: (from, to, bytes).
     pub(crate) flight: VecDeque<(u64, u64, bytes::Bytes)>,
     /// Batches on their way to a leader: (from, to, bytes).
@@ -79,6 +83,7 @@ impl Net {
             linger_ms,
             now: MonoMillis(1_000),
             members: BTreeMap::new(),
+            leaders: BTreeMap::new(),
             flight: VecDeque::new(),
             forwarded: VecDeque::new(),
             refused: Vec::new(),
@@ -99,17 +104,7 @@ impl Net {
     }
 
     fn start(&self, id: u64, disk: Vec<Record>, boot: u64, base: (Index, Term)) -> Member {
-        let mut tail = LogTail { before: base, ..LogTail::default() };
-        for record in &disk {
-            match record {
-                Record::Entry(entry) => {
-                    tail.entries.retain(|kept| kept.index < entry.index);
-                    tail.entries.push(entry.clone());
-                }
-                Record::HardState(state) => tail.hard_state = *state,
-                _ => {}
-            }
-        }
+        let mut tail = read_tail(&disk, base);
         let conf = self.confs.range(..=base.0).next_back().expect("the first stands at 0").1.clone();
         let (seed, linger_ms) = (self.seed, self.linger_ms);
         let config = ReplicaConfig { boot, seed, linger_ms, ..ReplicaConfig::new(MemberId(id), conf.clone(), TICK_MS) };
@@ -123,6 +118,7 @@ impl Net {
             disk,
             committed: VecDeque::new(),
             applied: base.0,
+            applied_bytes: 0,
             conf,
             boot,
             base,
@@ -174,6 +170,17 @@ impl Net {
     /// Tells a member that it has a new snapshot.
     pub(crate) fn snapshot_made(&mut self, id: u64, index: Index, term: Term) {
         self.replica(id).snapshot_made(index, term);
+    }
+
+    /// The entries that would survive a crash of a member.
+    pub(crate) fn durable_log(&self, id: u64) -> Vec<Entry> {
+        let member = &self.members[&id];
+        read_tail(&member.disk, member.base).entries
+    }
+
+    /// Lets a member's keeper report its `room`.
+    pub(crate) fn report_room(&mut self, id: u64, room: Room) {
+        self.replica(id).set_room(room);
     }
 
     /// Lets a member's keeper report that it is short of room, and has `usable` bytes of reserves.
@@ -329,6 +336,9 @@ impl Net {
             Effect::RefuseBatch { to, boot, number, .. } => self.refused.push((to.0, boot, number)),
             Effect::Persist { ticket, records, sync } => member.writes.push_back((ticket, records, sync)),
             Effect::Apply(entries) => member.committed.extend(entries),
+            Effect::Role(role) if role.kind == RoleKind::Leader => {
+                self.leaders.insert(role.term, id);
+            }
             _ => {}
         }
     }
@@ -357,6 +367,7 @@ impl Net {
         for entry in member.committed.drain(..) {
             assert_eq!(entry.index, member.applied + 1, "committed entries come in order, without gap or repeat");
             member.applied = entry.index;
+            member.applied_bytes += entry.data.len() as u64;
             let mut conf_changes = Vec::new();
             if let Some(ConfChange { author, steps }) = decode_change(&entry).expect("a change") {
                 member.conf = member.conf.after(&steps).expect("a leader proposes what fits");
@@ -429,6 +440,22 @@ impl Net {
         }
         panic!("the cluster does not come to rest");
     }
+}
+
+/// The log that these records leave after the snapshot `base`.
+fn read_tail(disk: &[Record], base: (Index, Term)) -> LogTail {
+    let mut tail = LogTail { before: base, ..LogTail::default() };
+    for record in disk {
+        match record {
+            Record::Entry(entry) => {
+                tail.entries.retain(|kept| kept.index < entry.index);
+                tail.entries.push(entry.clone());
+            }
+            Record::HardState(state) => tail.hard_state = *state,
+            _ => {}
+        }
+    }
+    tail
 }
 
 /// One effect on one line.

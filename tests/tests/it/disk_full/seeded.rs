@@ -239,11 +239,45 @@ async fn a_cluster_on_small_disks_takes_puts_again_after_a_delete_and_a_compacti
 
 mod long {
     use super::*;
+    use std::time::Duration;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_cluster_on_disks_of_up_to_two_gibibytes_is_filled_and_freed_again_and_again() {
         for seed in size::seeds(4, 4) {
             run(seed, &[100, 200, 512, 2_048], 3).await;
         }
+    }
+
+    /// Each new leader gets the waiting puts of all clients at once, and they are several times its room.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn bursts_of_large_puts_after_changes_of_leader_leave_room_for_a_snapshot() {
+        const HANDOVER_PAUSE: Duration = Duration::from_secs(2);
+
+        let site = Site::start([100; MEMBERS]);
+        let episode =
+            Episode { value_bytes: 1 << 20, writers: 8, rewrites: true, loses_follower: false, is_rest_taken: false };
+
+        let mut handovers = 0;
+        let hand_over = async {
+            for successor in (0..MEMBERS).cycle() {
+                tokio::time::sleep(HANDOVER_PAUSE).await;
+                // A member that lags cannot take over.
+                if site.cluster.move_leader(successor).await.is_ok() {
+                    handovers += 1;
+                }
+            }
+        };
+        tokio::select! {
+            () = site.rewrite(&episode) => {}
+            () = hand_over => unreachable!("the handovers have no end"),
+        }
+        assert!(handovers > 0, "the leader has never changed");
+
+        // No key is deleted: the keys take only a fifth of each disk.
+        until("a compaction", async || compact(&mut site.at_leader().await).await).await;
+        for n in 0..MEMBERS {
+            until("every member takes puts", async || site.put_after_disarming(n).await).await;
+        }
+        site.cluster.wait_until_equal().await.expect("the members agree");
     }
 }
