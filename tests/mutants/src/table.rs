@@ -9,7 +9,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ack_before_fsync",
         "a write is acknowledged before its fsync",
-        &[Simulator(51, "R8"), Images("acknowledged up to")],
+        &[Simulator(180, "R8"), Images("acknowledged up to")],
         &[instead("wal/writer.rs", "self.file.sync()", "Ok(())")],
     ),
     mutant(
@@ -21,7 +21,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(3, "R2")],
+        &[Simulator(16, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(4, "D2"), Damage("acknowledged up to")],
+        &[Simulator(14, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
@@ -207,7 +207,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
-        &[Simulator(4, "R7")],
+        &[Simulator(8, "R7")],
         &[instead("recovery/repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
     ),
     // Forwarding and reading.
@@ -226,7 +226,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(45, "K3")],
+        &[Simulator(2, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -304,7 +304,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "tombstone_dropped_at_compact_revision",
         "a deletion at the compact revision is forgotten",
-        &[Simulator(85, "W5")],
+        &[Simulator(161, "W5")],
         &[
             instead("mvcc/key_index.rs", "self.main < compact_revision", "self.main <= compact_revision"),
             always(
@@ -327,13 +327,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "watch_cursor_reset_by_snapshot",
         "a watch goes on from now instead of from its revision",
-        &[Simulator(1, "W5")],
+        &[Simulator(0, "W5")],
         &[instead("watch/hub.rs", "if start == 0 { current + 1 } else { start }", "start.max(current + 1)")],
     ),
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(3, "W7")],
+        &[Simulator(1, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
@@ -355,7 +355,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(5, "K1")],
+        &[Simulator(39, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -400,7 +400,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(95, "V5")],
+        &[Simulator(89, "V5")],
         &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
     ),
     mutant(
