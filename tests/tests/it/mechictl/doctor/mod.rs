@@ -166,6 +166,27 @@ fn a_user_who_cannot_see_the_history_is_not_advised_to_discard_it() {
 }
 
 #[test]
+fn a_certificate_of_no_user_gets_no_clean_bill_and_no_advice_to_discard_the_history() {
+    let site = Site::start(false);
+    site.certs(10, "add-client stranger");
+    site.shell.must("mechictl user add root:secret && mechictl auth enable");
+
+    let mut stranger = site.shell.clone();
+    for variable in ["ETCDCTL_CERT", "ETCDCTL_KEY"] {
+        stranger.0.insert(variable, site.shell.0[variable].replace("/clients/root/", "/clients/stranger/"));
+    }
+
+    for _ in 0..9 {
+        site.shell.put_large("key").ok();
+    }
+    stranger.wait_for("it cannot tell", |findings| matches!(findings, [only] if is(only, "unchecked", "as root")));
+
+    site.shell.fill_quota(|_| "key".into());
+    let findings = stranger.wait_for("nospace", |findings| matches!(findings, [only] if only["cause"] == "nospace"));
+    assert!(commands(&findings[0]).is_empty(), "{}", findings[0]);
+}
+
+#[test]
 fn the_steps_end_nospace_on_etcd() {
     for program in [oracle::etcd(), oracle::newest(Kind::Etcd)] {
         let mut server = Server::temporary(Kind::Etcd, &[QUOTA]).expect("a temporary folder");

@@ -7,7 +7,11 @@ use super::super::visit::Visit;
 use crate::printers::humanize::bytes;
 use crate::quoting::shown;
 use mechi_client::proto::mechi::v1::Space;
+use mechi_client::{Error, Kind};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The advice if the space report has failed. In a large store, the report can outlast the default timeout.
+const RUN_AGAIN: &str = "Run the doctor again, with a higher --command-timeout";
 
 pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     let answering = survey.answering();
@@ -94,9 +98,8 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     } else if history_ratio > Some(HISTORY_RATIO_MAX) {
         let finding = Finding::warning(Cause::Compaction, format!("history fills half of the quota: {usage}"));
         return Some(with_auto_compaction(with_compaction(finding, fullest, ctl)));
-    } else if is_report_partial(survey) && ratio(fullest) > HISTORY_RATIO_MAX {
-        let text = format!("the need for a compaction is not checked, since this user may not read all keys: {usage}");
-        return Some(Finding::warning(Cause::Unchecked, text).advise("Run the doctor as root"));
+    } else if ratio(fullest) > HISTORY_RATIO_MAX {
+        return unchecked_history(survey, &usage);
     } else {
         return None;
     };
@@ -111,6 +114,9 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
         return Some(
             finding.advise("Run the doctor again once it can read: only then can it see what takes the space"),
         );
+    }
+    if is_nearly_full && report_error(survey).is_some() {
+        return Some(finding.advise(format!("{RUN_AGAIN}: it could not see what takes the space")));
     }
 
     // If the size of the history is unknown, assume that a compaction helps, unless nothing has changed since the last
@@ -146,6 +152,19 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     Some(if is_nearly_full && does_compaction_help { with_auto_compaction(finding) } else { finding })
 }
 
+/// The finding for a history that the cluster could measure, but has not measured for this run.
+fn unchecked_history(survey: &Survey, usage: &str) -> Option<Finding> {
+    let (reason, advice) = if is_report_partial(survey) {
+        ("this user may not read all keys".to_owned(), "Run the doctor as root")
+    } else {
+        let error = report_error(survey)?;
+        (format!("the space report has failed ({})", shown(error.to_string().as_bytes())), RUN_AGAIN)
+    };
+
+    let text = format!("the need for a compaction is not checked, since {reason}: {usage}");
+    Some(Finding::warning(Cause::Unchecked, text).advise(advice))
+}
+
 fn with_compaction(finding: Finding, visit: &Visit, ctl: &str) -> Finding {
     let advice = "Discard the history. All keys keep their values, but `undo` then needs a backup for earlier changes";
     finding.suggest(advice, format!("{ctl} compaction --physical {}", visit.revision()))
@@ -170,9 +189,19 @@ fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
         .suggest("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
 }
 
-/// Whether the space report is incomplete, because this user may not read all keys.
+/// Whether the space report is incomplete or refused, because this user may not read all keys.
 fn is_report_partial(survey: &Survey) -> bool {
-    matches!(&survey.space, Some(Ok(space)) if space.is_partial)
+    match &survey.space {
+        Some(Ok(space)) => space.is_partial,
+        Some(Err(error)) => error.kind() == Kind::PermissionDenied,
+        None => false,
+    }
+}
+
+/// Why the space report has failed. `None` also for etcd and older members, which have no such report.
+fn report_error(survey: &Survey) -> Option<&Error> {
+    let error = survey.space.as_ref()?.as_ref().err()?;
+    (error.kind() != Kind::Unimplemented).then_some(error)
 }
 
 /// The bytes that a compaction would free. `None` if unknown, for example because the user may not read all keys.
