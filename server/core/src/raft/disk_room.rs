@@ -15,11 +15,12 @@
 //! If the quorum does not need a short follower, the follower stops accepting growth and falls behind, which preserves
 //! its reserved disk space. It cannot catch up from the log, because the deletes that would free space come after puts
 //! that it cannot store. So the leader *rescues* it with a snapshot, once the data has shrunk enough to fit. Until
-//! commits stall without it, neither entries nor a snapshot may take the room for that rescue.
+//! commits stall without it, neither entries nor a snapshot may take the room for that rescue. If they do stall, and
+//! all that the follower lacks fits into its reserves, the leader's heartbeats tell it that it is *needed*.
 //!
-//! The reports use the fields `reject_hint` and `index`, which raft ignores in these messages. Older versions leave
-//! them 0, and count as having room. No report affects what is committed: a wrong or lost one only delays or refuses
-//! writes.
+//! The reports use the fields `reject_hint` and `index`, and heartbeats also use `reject`. raft ignores those fields in
+//! these messages. Older versions leave them 0, and count as having room. No report affects what is committed: a wrong
+//! or lost one only delays or refuses writes.
 
 use super::Node;
 use crate::command;
@@ -67,6 +68,8 @@ pub(super) struct Rooms {
     needed_since: Option<MonoMillis>,
     /// The leader's term, if its last heartbeat said that it refuses growth.
     refusing_term: Option<Term>,
+    /// The leader's term, if its last heartbeat said that this member is needed.
+    needed_term: Option<Term>,
     /// The report in the last vote that each member has given to this one.
     votes: BTreeMap<MemberId, Report>,
     leading: Option<Leading>,
@@ -113,6 +116,8 @@ struct Follower {
     limit: Option<u64>,
     /// Its [`Room::usable`], or its [`Room::installable`] if it is short.
     usable: u64,
+    /// Its commit index.
+    committed: Index,
     /// Its last entry.
     matched: Index,
     /// Since when it has lagged without getting further.
@@ -237,13 +242,14 @@ impl Node {
         true
     }
 
-    /// Whether the leader has committed nothing beyond this follower's log for an election timeout.
+    /// Whether the leader has said that it needs this follower, or has committed nothing beyond this follower's log for
+    /// an election timeout.
     ///
     /// The quorum then needs this follower, and the deletes that would free space come after the entries of `append`.
     fn is_blocking_commits(&mut self, append: &Message) -> bool {
         if append.commit > self.raw.raft.raft_log.last_index() {
             self.rooms.needed_since = None;
-            return false;
+            return self.rooms.needed_term == Some(append.term);
         }
 
         let since = *self.rooms.needed_since.get_or_insert(self.now);
@@ -253,6 +259,7 @@ impl Node {
     /// Adds what this member knows about room to raft's outgoing heartbeats, their responses, and votes.
     pub(super) fn attach_room_reports(&mut self) {
         let is_quorum_short = self.leading().is_some_and(|leading| leading.is_quorum_short);
+        let needed_followers = self.needed_followers();
         let own = self.rooms.own;
         let is_limited = own.growth < RAFT_NUMBER_MAX - GROWTH_BASE;
         let committed = self.commit_index();
@@ -266,6 +273,9 @@ impl Node {
             if kind == MessageType::MsgHeartbeat && is_quorum_short {
                 message.reject_hint = SHORT;
             }
+            if kind == MessageType::MsgHeartbeat && needed_followers.contains(&MemberId(message.to)) {
+                message.reject = true;
+            }
 
             if is_limited && (kind == MessageType::MsgHeartbeatResponse || is_granted_vote(message)) {
                 let usable = if own.is_short { own.installable } else { own.usable };
@@ -277,6 +287,25 @@ impl Node {
         }
     }
 
+    /// The short voters that could end a stall of commits by spending their reserves on the entries that they lack.
+    ///
+    /// A follower without room for all of them keeps its reserves. It would not end the stall, and would lose the room
+    /// for its rescue.
+    fn needed_followers(&self) -> Vec<MemberId> {
+        let Some(leading) = self.leading().filter(|_| self.are_commits_stalled()) else { return Vec::new() };
+        let log = self.raw.store();
+
+        let mut needed = Vec::new();
+        for (&member, follower) in &leading.followers {
+            let is_short_voter = follower.limit.is_none() && self.members.conf.is_voter(member);
+            let lacking_bytes = log.offset(self.last_index()) - log.offset(follower.committed);
+            if is_short_voter && lacking_bytes * DISK_COPIES <= follower.usable {
+                needed.push(member);
+            }
+        }
+        needed
+    }
+
     /// Reads the room that another member has added to a heartbeat, its response, or a vote.
     pub(super) fn read_room(&mut self, message: &Message) {
         let term = self.raw.raft.term;
@@ -285,6 +314,7 @@ impl Node {
 
         if kind == MessageType::MsgHeartbeat && message.term >= term {
             self.rooms.refusing_term = (message.reject_hint == SHORT).then_some(message.term);
+            self.rooms.needed_term = message.reject.then_some(message.term);
         }
         if kind == MessageType::MsgHeartbeatResponse && message.term == term {
             self.take_report(sender, Report::of(message));
@@ -313,6 +343,7 @@ impl Node {
             reported_at: now,
             limit,
             usable: report.usable,
+            committed: report.committed,
             matched: progress.matched,
             stalled_since: now,
             rescue: Rescue::None,
@@ -321,6 +352,7 @@ impl Node {
         follower.reported_at = now;
         follower.limit = limit;
         follower.usable = report.usable;
+        follower.committed = report.committed;
 
         let has_caught_up = progress.matched >= raft.raft_log.committed;
         if has_caught_up || follower.matched != progress.matched {
