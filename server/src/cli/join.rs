@@ -234,7 +234,7 @@ impl<'a> CommandLine<'a> {
     fn own_transport(&self, defaults: &Defaults) -> Result<(Sides, Option<IpAddr>)> {
         match action::action_with(&self.member_args, self.env, defaults) {
             Action::Run(config, _) => Ok((Sides::load(&config)?, config.peer_source)),
-            Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
+            Action::Refuse(findings) => bail!("{}", findings.refused.join("; ")),
             Action::Print(text) | Action::Usage(text) => bail!("{text}"),
         }
     }

@@ -37,10 +37,14 @@ pub(super) fn perform(action: anyhow::Result<Action>) -> ExitCode {
             let _ = std::io::stderr().write_all(text.as_bytes());
             ExitCode::from(USAGE_EXIT_CODE)
         }
-        Action::Refuse(reasons, notices) => match open_log(&Log::default(), &notices) {
-            Ok(()) => refused(&reasons),
-            Err(code) => code,
-        },
+        Action::Refuse(findings) => {
+            if let Err(code) = open_log(&Log::default(), &findings.notices) {
+                return code;
+            }
+
+            log_refusals(&findings.refused);
+            if findings.has_unusable_file { ExitCode::FAILURE } else { final_refusal() }
+        }
         Action::Run(config, notices) => {
             // This must happen before there is a second thread.
             allocator::configure(config.memory_limit);
@@ -73,15 +77,11 @@ fn open_log(log: &Log, notices: &[Notice]) -> Result<(), ExitCode> {
     Ok(())
 }
 
-/// Logs why the flags are refused, and returns the exit code.
-fn refused(reasons: &[String]) -> ExitCode {
+/// Logs why the flags are refused.
+fn log_refusals(reasons: &[String]) {
     for reason in reasons {
         tracing::error!(error = reason, "failed to verify flags");
     }
-
-    // An error about a file may be temporary: a certificate may not be issued yet, or a volume not yet mounted.
-    let may_be_temporary = reasons.iter().any(|reason| reason.contains("-file") || reason.starts_with("open "));
-    if may_be_temporary { ExitCode::FAILURE } else { final_refusal() }
 }
 
 /// The exit code for a permanent refusal. It tells a service manager not to restart the member; without a service
@@ -94,7 +94,8 @@ fn run_member(config: &Config) -> ExitCode {
     // Refuse to start if a requested failpoint cannot be set: the test would prove nothing.
     #[cfg(feature = "failpoints")]
     if let Err(error) = crate::failpoint::begin() {
-        return refused(&[error.to_string()]);
+        log_refusals(&[error.to_string()]);
+        return final_refusal();
     }
     config::startup::log(config);
 

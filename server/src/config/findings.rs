@@ -11,6 +11,9 @@ pub struct Findings {
     pub malformed: Vec<String>,
     /// All other errors. They make the start fail with exit code 1.
     pub refused: Vec<String>,
+    /// Whether the config file cannot be read, or a TLS file cannot be used. A later start may then succeed with the
+    /// same flags: a certificate may not be issued yet, or a volume not yet mounted.
+    pub has_unusable_file: bool,
 }
 
 impl Findings {

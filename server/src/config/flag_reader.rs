@@ -52,6 +52,12 @@ impl<'a> FlagReader<'a> {
         self.findings.refused.push(error);
     }
 
+    /// Records that the file which the flag `name` names cannot be used.
+    pub(super) fn refuse_file(&mut self, name: &str, reason: String) {
+        self.refuse(&[name], reason);
+        self.findings.has_unusable_file = true;
+    }
+
     /// Records a line for the log.
     pub(super) fn note(&mut self, notice: Notice) {
         self.findings.notices.push(notice);

@@ -42,13 +42,17 @@ impl Security {
         let peer_urls = valid_urls(flags, &["listen-peer-urls", "initial-advertise-peer-urls"]);
 
         let mut is_refused = false;
-        let mut accept = |settings| match check_files(settings, check) {
-            Ok(settings) => settings,
-            Err((flag, reason)) => {
-                is_refused = true;
-                reader.refuse(&[flag], reason);
-                None
+        let mut accept = |settings: Result<Option<Tls>, tls::Fault>| {
+            match settings {
+                Ok(None) => return None,
+                Ok(Some(settings)) => match check(&settings) {
+                    Ok(()) => return Some(settings),
+                    Err((flag, reason)) => reader.refuse_file(flag, reason),
+                },
+                Err((flag, reason)) => reader.refuse(&[flag], reason),
             }
+            is_refused = true;
+            None
         };
         let clients = accept(tls::clients(flags, data_dir, &client_urls));
         let peers = accept(tls::peers(flags, data_dir, &peer_urls));
@@ -117,12 +121,6 @@ impl Security {
 /// The URLs of the flags called `names`. An invalid list is left out here, and reported where its flag is read.
 fn valid_urls(flags: &Flags, names: &[&str]) -> Vec<Url> {
     names.iter().flat_map(|name| urls::parse_list(flags.get(name)).unwrap_or_default()).collect()
-}
-
-fn check_files(settings: Result<Option<Tls>, tls::Fault>, check: tls::Check) -> Result<Option<Tls>, tls::Fault> {
-    let Some(settings) = settings? else { return Ok(None) };
-    check(&settings)?;
-    Ok(Some(settings))
 }
 
 /// Warns of those `urls` of the flag `name` at which the configured CAs protect nothing.

@@ -138,6 +138,24 @@ fn a_service_manager_is_told_not_to_restart_a_removed_member_or_one_with_wrong_f
 }
 
 #[test]
+fn a_refused_start_is_worth_a_restart_only_if_a_file_cannot_be_used() {
+    let server = Server::mechi(&[]);
+    let (_socket, path) = manager(&server.home);
+    let code = |env: &[(&str, &str)]| {
+        server.spawn_with(&[env, &[("NOTIFY_SOCKET", &*path)]].concat()).expect("mechi starts");
+        server.wait_exit(SOON).expect("it ends").code()
+    };
+
+    // These errors mention a file, but no file can mend them.
+    assert_eq!(code(&[("ETCD_AUTO_COMPACTION_MODE", "by-file")]), Some(78));
+    assert_eq!(code(&[("ETCD_CERT_FILE", "/on/a/late/mount")]), Some(78));
+    assert_eq!(code(&[("ETCD_LISTEN_METRICS_URLS", "https://127.0.0.1:0")]), Some(78));
+
+    assert_eq!(code(&[("ETCD_CERT_FILE", "/on/a/late/mount"), ("ETCD_KEY_FILE", "/on/a/late/mount")]), Some(1));
+    assert_eq!(code(&[("ETCD_CONFIG_FILE", "/")]), Some(1));
+}
+
+#[test]
 fn only_the_journal_gets_a_priority_before_each_line() {
     let home = tempfile::tempdir().expect("a folder");
     let logged = |stream: &str| {

@@ -1,6 +1,7 @@
 //! Decides what the flags and variables of a member ask for.
 
 use super::commands::usage;
+use crate::config::findings::Findings;
 use crate::config::notice::Notice;
 use crate::config::reading::{self, Defaults, Invocation};
 use crate::config::{Config, help};
@@ -16,8 +17,8 @@ pub enum Action {
     Print(String),
     /// Print this to stderr and exit with 2.
     Usage(String),
-    /// Log the notices and these errors, and exit with 1.
-    Refuse(Vec<String>, Vec<Notice>),
+    /// Log these notices and errors, and fail.
+    Refuse(Findings),
 }
 
 impl Action {
@@ -29,7 +30,7 @@ impl Action {
     pub(super) fn into_config(self) -> anyhow::Result<(Config, Vec<Notice>)> {
         match self {
             Self::Run(config, notices) => Ok((*config, notices)),
-            Self::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
+            Self::Refuse(findings) => bail!("{}", findings.refused.join("; ")),
             Self::Print(text) | Self::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),
         }
     }
@@ -62,7 +63,7 @@ pub fn action_with(args: &[String], env: &[(String, String)], defaults: &Default
     let findings = reading.findings;
     match reading.config {
         Some(config) => Action::Run(Box::new(config), findings.notices),
-        None if findings.malformed.is_empty() => Action::Refuse(findings.refused, findings.notices),
+        None if findings.malformed.is_empty() => Action::Refuse(findings),
         None => {
             let errors: Vec<_> = findings.errors().collect();
             Action::Usage(format!("{}\n{}", errors.join("\n"), usage()))

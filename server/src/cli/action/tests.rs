@@ -13,7 +13,7 @@ fn run(args: &[&str]) -> Action {
 /// The only error of a refused command line.
 fn refusal(args: &[&str]) -> String {
     match run(args) {
-        Action::Refuse(errors, _) if errors.len() == 1 => errors[0].clone(),
+        Action::Refuse(findings) if findings.refused.len() == 1 => findings.refused[0].clone(),
         other => panic!("{args:?}: {other:?}"),
     }
 }
@@ -259,12 +259,12 @@ fn a_wrong_initial_cluster_is_left_to_the_first_start() {
 
 #[test]
 fn all_errors_are_reported_at_once() {
-    let Action::Refuse(errors, _) = run(&["--heartbeat-interval=0", "--max-concurrent-streams=1", "--memory-limit=1"])
+    let Action::Refuse(findings) = run(&["--heartbeat-interval=0", "--max-concurrent-streams=1", "--memory-limit=1"])
     else {
         panic!("accepted")
     };
     assert_eq!(
-        errors,
+        findings.refused,
         ["--heartbeat-interval must be >0 (set to 0ms)", "--memory-limit must be at least 64MiB (set to 1 bytes)"]
     );
     // A malformed flag causes no follow-up errors.

@@ -81,7 +81,10 @@ pub fn read(path: &str, findings: &mut Findings) -> Flags {
                 findings.refused.push(at(path, line, &reason));
             }
         }
-        Err(reason) => findings.refused.push(reason),
+        Err(reason) => {
+            findings.refused.push(reason);
+            findings.has_unusable_file = true;
+        }
     }
     flags
 }
