@@ -49,7 +49,7 @@ pub(super) struct Log {
     pub(super) cut: Option<Cut>,
     /// Everything before this position is known to be durable.
     pub(super) vouched: Position,
-    /// The running checksum of the batches up to `vouched`.
+    /// The running checksum of the batches up to `vouched`; 0 if the last of them is damaged or trimmed.
     pub(super) checksum_at_vouched: u32,
     /// The newest segment that cannot be carried over into a new segment, or 0. It stays on disk, with all segments
     /// before it. A segment cannot be carried over if it is damaged (even if a snapshot covers the damage), if its
@@ -337,6 +337,7 @@ impl Replay {
         }
         if let Some(wanted) = self.checksum
             && wanted != header.previous
+            && !has_unknown_previous(header)
         {
             return Some(format!("wanted chain sum {wanted:08x}, found {:08x}", header.previous));
         }
@@ -461,6 +462,14 @@ impl Replay {
         }
         Ok(self.log)
     }
+}
+
+/// Whether `header` begins a segment whose writer did not know the running checksum at its base.
+///
+/// A start tolerates damage there if a snapshot covers it. The next start may find the damaged batch intact, since a
+/// disk can misread a sector once. It must not take the new segment for a torn write then.
+fn has_unknown_previous(header: &Header) -> bool {
+    header.at.offset == 0 && header.previous == 0
 }
 
 /// Refuses a `boundary` (a base or the vouched position) in the middle of a batch. A new segment may have to continue
