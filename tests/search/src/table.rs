@@ -66,7 +66,7 @@ const fn row(
 #[rustfmt::skip]
 pub const TABLE: &[SeededTest] = &[
     //  label                 target          name                                             kind        bugs minutes
-    row("simulator",          "sim",          "every_promise_is_kept",                         Deterministic, 14, 402),
+    row("simulator",          "sim",          "every_promise_is_kept",                         Deterministic, 15, 460),
     row("WAL images",         "crash_images", "every_power_cut_keeps",                         Deterministic, 1, 31),
     row("member images",      "crash_images", "every_power_cut_leaves",                        Deterministic, 0, 7),
     row("controllers",        "controllers",  "all_controllers_converge",                      Deterministic, 1, 98),
