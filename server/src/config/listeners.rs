@@ -17,6 +17,9 @@ pub(super) struct Security {
     is_refused: bool,
 }
 
+/// The TLS settings of a side are refused, and the reader has recorded why.
+struct Refused;
+
 /// The listeners for clients, health probes and metrics.
 pub(super) struct ClientListeners {
     pub(super) urls: Vec<Url>,
@@ -41,21 +44,12 @@ impl Security {
             valid_urls(flags, &["listen-client-urls", "listen-client-http-urls", "advertise-client-urls"]);
         let peer_urls = valid_urls(flags, &["listen-peer-urls", "initial-advertise-peer-urls"]);
 
-        let mut is_refused = false;
-        let mut accept = |settings: Result<Option<Tls>, tls::Fault>| {
-            match settings {
-                Ok(None) => return None,
-                Ok(Some(settings)) => match check(&settings) {
-                    Ok(()) => return Some(settings),
-                    Err((flag, reason)) => reader.refuse_file(flag, reason),
-                },
-                Err((flag, reason)) => reader.refuse(&[flag], reason),
-            }
-            is_refused = true;
-            None
-        };
-        let clients = accept(tls::clients(flags, data_dir, &client_urls));
-        let peers = accept(tls::peers(flags, data_dir, &peer_urls));
+        let clients = check_side(reader, tls::clients(flags, data_dir, &client_urls), check);
+        let peers = check_side(reader, tls::peers(flags, data_dir, &peer_urls), check);
+
+        let is_refused = clients.is_err() || peers.is_err();
+        let clients = clients.unwrap_or(None);
+        let peers = peers.unwrap_or(None);
 
         let weak_suites = tls::suites_not_offered(flags);
         let has_tls = clients.is_some() || peers.is_some();
@@ -116,6 +110,28 @@ impl Security {
         }
         urls
     }
+}
+
+/// Returns the `settings` of one side if they are valid and `check` can load their files. A side without TLS is `None`.
+fn check_side(
+    reader: &mut FlagReader<'_>,
+    settings: Result<Option<Tls>, tls::Fault>,
+    check: tls::Check,
+) -> Result<Option<Tls>, Refused> {
+    let settings = match settings {
+        Ok(Some(settings)) => settings,
+        Ok(None) => return Ok(None),
+        Err((flag, reason)) => {
+            reader.refuse(&[flag], reason);
+            return Err(Refused);
+        }
+    };
+
+    if let Err((flag, reason)) = check(&settings) {
+        reader.refuse_file(flag, reason);
+        return Err(Refused);
+    }
+    Ok(Some(settings))
 }
 
 /// The URLs of the flags called `names`. An invalid list is left out here, and reported where its flag is read.
