@@ -141,18 +141,23 @@ fn a_service_manager_is_told_not_to_restart_a_removed_member_or_one_with_wrong_f
 fn a_refused_start_is_worth_a_restart_only_if_a_file_cannot_be_used() {
     let server = Server::mechi(&[]);
     let (_socket, path) = manager(&server.home);
-    let code = |env: &[(&str, &str)]| {
+    let assert_refused = |env: &[(&str, &str)], code: i32, reason: &str| {
         server.spawn_with(&[env, &[("NOTIFY_SOCKET", &*path)]].concat()).expect("mechi starts");
-        server.wait_exit(SOON).expect("it ends").code()
+        assert_eq!(server.wait_exit(SOON).expect("it ends").code(), Some(code), "{env:?}");
+
+        let log = server.log();
+        assert!(log.contains(reason), "{env:?} is refused for another reason: {log}");
     };
+    let certificate = ("ETCD_CERT_FILE", "/on/a/late/mount");
+    let key = ("ETCD_KEY_FILE", "/on/a/late/mount");
 
     // These errors mention a file, but no file can mend them.
-    assert_eq!(code(&[("ETCD_AUTO_COMPACTION_MODE", "by-file")]), Some(78));
-    assert_eq!(code(&[("ETCD_CERT_FILE", "/on/a/late/mount")]), Some(78));
-    assert_eq!(code(&[("ETCD_LISTEN_METRICS_URLS", "https://127.0.0.1:0")]), Some(78));
+    assert_refused(&[("ETCD_AUTO_COMPACTION_MODE", "by-file")], 78, "unknown auto-compaction-mode");
+    assert_refused(&[certificate], 78, "--cert-file needs --key-file");
+    assert_refused(&[("ETCD_LISTEN_METRICS_URLS", "https://127.0.0.1:0")], 78, "(--cert-file, --key-file) must be");
 
-    assert_eq!(code(&[("ETCD_CERT_FILE", "/on/a/late/mount"), ("ETCD_KEY_FILE", "/on/a/late/mount")]), Some(1));
-    assert_eq!(code(&[("ETCD_CONFIG_FILE", "/")]), Some(1));
+    assert_refused(&[certificate, key], 1, "--cert-file=/on/a/late/mount: No such file");
+    assert_refused(&[("ETCD_CONFIG_FILE", "/")], 1, "read /: is a directory");
 }
 
 #[test]
