@@ -1,28 +1,29 @@
 //! Quotes and unquotes strings as Go's `strconv.Quote` and `strconv.Unquote` do, and quotes words for a shell.
 
 use std::fmt::{self, Write};
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
 
 /// Quotes bytes as `%q` does. Bytes that are not UTF-8 become `\x` escapes.
 pub fn quote(bytes: &[u8]) -> String {
-    let mut quoted = String::new();
-    write_quoted(&mut quoted, bytes).expect("a string takes all writes");
-    quoted
+    format!("\"{}\"", escaped(bytes))
 }
 
-fn write_quoted(out: &mut String, bytes: &[u8]) -> fmt::Result {
-    out.push('"');
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            write_escaped(out, letter)?;
+/// Shows bytes as [`quote`] does, without the quotes around them.
+pub fn escaped(bytes: &[u8]) -> impl fmt::Display {
+    fmt::from_fn(move |out| {
+        for chunk in bytes.utf8_chunks() {
+            for letter in chunk.valid().chars() {
+                write_escaped(out, letter)?;
+            }
+            for byte in chunk.invalid() {
+                write!(out, "\\x{byte:02x}")?;
+            }
         }
-        for byte in chunk.invalid() {
-            write!(out, "\\x{byte:02x}")?;
-        }
-    }
-    out.write_char('"')
+        Ok(())
+    })
 }
 
-fn write_escaped(out: &mut String, letter: char) -> fmt::Result {
+fn write_escaped(out: &mut impl Write, letter: char) -> fmt::Result {
     let code = u32::from(letter);
     match letter {
         '"' | '\\' => write!(out, "\\{letter}"),
@@ -42,10 +43,9 @@ fn write_escaped(out: &mut String, letter: char) -> fmt::Result {
 
 /// Whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the ASCII space.
 fn is_printable(letter: char) -> bool {
-    // Rust classifies characters as Go does, but only exposes this through `escape_debug`. That method escapes two more
-    // cases: a single quote, which we test for first, and a combining mark at the start of a string, which we avoid by
-    // prepending an `a`.
-    letter == '\'' || format!("a{letter}").escape_debug().nth(1) == Some(letter)
+    use GeneralCategoryGroup::{Other, Separator};
+
+    letter == ' ' || letter.is_ascii_graphic() || !matches!(letter.general_category_group(), Separator | Other)
 }
 
 /// Quotes bytes like Go's `%#q`: in backquotes if nothing needs escaping, and otherwise like [`quote`].

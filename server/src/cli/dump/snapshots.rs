@@ -128,8 +128,11 @@ fn print_snapshot(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Ou
 
 /// Prints a summary of the state other than keys and values.
 pub(super) fn print_state(meta: &StateMeta, out: &mut Out) -> Result<()> {
-    let members: Vec<_> =
-        meta.members.iter().map(|member| format!("{:x} {}", member.id, member.name.escape_debug())).collect();
+    let members: Vec<_> = meta
+        .members
+        .iter()
+        .map(|member| format!("{:x} {}", member.id, mechi_text::quote::escaped(member.name.as_bytes())))
+        .collect();
     let voters: Vec<_> =
         meta.conf_state.iter().flat_map(|state| state.voters.iter().map(|id| format!("{id:x}"))).collect();
 

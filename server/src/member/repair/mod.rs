@@ -225,7 +225,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         match timeout(patience, exchange).await.context("no response")?? {
             (200, body) => Ok(serde_json::from_slice(&body)?),
             (404, _) => bail!("its version repairs no other member"),
-            (_, body) => bail!("{}", String::from_utf8_lossy(&body).trim().escape_debug()),
+            (_, body) => bail!("{}", mechi_text::quote::escaped(body.trim_ascii())),
         }
     }
 
