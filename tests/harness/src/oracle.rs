@@ -23,12 +23,12 @@ pub fn etcdctl_3_5() -> PathBuf {
     fetched_program("etcd-3.5.1/etcdctl")
 }
 
-/// A program of etcd 3.7.4: `etcd`, `etcdctl` or `etcdutl`.
+/// A program of etcd 3.7.5: `etcd`, `etcdctl` or `etcdutl`.
 pub fn etcd_3_7(program: &str) -> PathBuf {
-    fetched_program(&format!("etcd-3.7.4/{program}"))
+    fetched_program(&format!("etcd-3.7.5/{program}"))
 }
 
-/// The `mechi` of this build, or the `etcd` of 3.7.4, whose behaviour Mechi follows.
+/// The `mechi` of this build, or the `etcd` of 3.7.5, whose behaviour Mechi follows.
 pub fn newest(kind: Kind) -> PathBuf {
     if kind == Kind::Etcd { etcd_3_7("etcd") } else { mechi() }
 }
@@ -95,17 +95,17 @@ fn fetched_program(name: &str) -> PathBuf {
     path
 }
 
-/// The `mechi` binary of this build, which is looked up in the running program's directory and its parent.
+/// The `mechi` binary of this build.
 pub fn mechi() -> PathBuf {
     built_program("mechi", "MECHI_BIN", "mechi-server")
 }
 
-/// The `mechictl` binary of this build, found as [`mechi`] is.
+/// The `mechictl` binary of this build.
 pub fn mechictl() -> PathBuf {
     built_program("mechictl", "MECHICTL_BIN", "mechi-client")
 }
 
-/// The `mechi-control` binary of this build, found as [`mechi`] is.
+/// The `mechi-control` binary of this build.
 pub fn mechi_control() -> PathBuf {
     built_program("mechi-control", "MECHI_CONTROL_BIN", "mechi-controller")
 }
@@ -116,8 +116,10 @@ fn built_program(name: &str, variable: &str, package: &str) -> PathBuf {
         return path.into();
     }
 
-    let exe = std::env::current_exe().expect("a program has a path");
-    // The running program is in `target/PROFILE/` or, if it is a test, in `target/PROFILE/deps/`.
-    let found = exe.ancestors().skip(1).take(2).map(|folder| folder.join(name)).find(|path| path.exists());
-    found.unwrap_or_else(|| panic!("no {name} near {}: run `cargo build -p {package}` first", exe.display()))
+    // `./test` takes MECHI_PROGRAMS from Cargo's report of the build. Without it, the running program is a tool beside
+    // the others, or a test somewhere below them.
+    let own_path = std::env::current_exe().expect("a program has a path");
+    let start = std::env::var_os("MECHI_PROGRAMS").map_or(own_path, PathBuf::from);
+    let found = start.ancestors().map(|folder| folder.join(name)).find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("no {name} in or above {}: run `cargo build -p {package}` first", start.display()))
 }
