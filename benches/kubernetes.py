@@ -39,7 +39,7 @@ class Api:
         tls = ssl.create_default_context(cafile=authority)
         self.connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=START_SECONDS)
 
-    def other(self) -> "Api":
+    def other(self) -> Api:
         return Api(self.port, self.authority, self.store)
 
     def __call__(self, path: str, body: Any = None) -> http.client.HTTPResponse:

@@ -7,8 +7,6 @@ Writes programs.txt and image.txt into FOLDER, and the same components for deplo
 image.json. deploy/licences has the texts that packages lack.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import platform
@@ -124,7 +122,7 @@ def of_system(name: str, licence: str, texts: dict[str, str], file: str = "", co
     try:
         file = str(Path(output(compiler, f"-print-file-name={file}")).resolve()) if compiler else file
         package = output("dpkg-query", "--search", file).split(":")[0]
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         print(f"deploy/notices.py: no Debian package has {file}, so the version of {name} is unknown", file=sys.stderr)
         return Component(name, "", licence, f"pkg:generic/{name}", texts)
     # A package for cross-compiling is made from another source package.

@@ -19,7 +19,7 @@ while read -r file; do
 done <<<"$new"
 
 shellcheck --external-sources --shell=bash "${shell[@]}"
-"$python" -m mypy --strict --follow-imports=silent --cache-dir=target/mypy "${typed[@]}"
+"$python" -m mypy --python-version=3.15 --strict --follow-imports=silent --cache-dir=target/mypy "${typed[@]}"
 # The order of imports depends on the current folder.
 cd tests/clients
 mapfile -t all < <(git ls-files --cached --others --exclude-standard ':/*.py')

@@ -39,7 +39,7 @@ fi
 
 if [ ! -x "$tools/zig/bin/cargo-zigbuild" ]; then
   python3 -m venv "$tools/zig"
-  "$tools/zig/bin/pip" install --quiet --no-compile cargo-zigbuild==0.24.1 ziglang==0.17.1
+  "$tools/zig/bin/pip" install --quiet --no-compile cargo-zigbuild==0.25.1 ziglang==0.17.1
 fi
 # Zig has macOS's C library, but not the two frameworks through which clients read the system's CAs. The linker needs
 # only their symbols, and takes those that the crates with the bindings declare.

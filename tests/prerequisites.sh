@@ -7,27 +7,21 @@ missing=() packages=() afterwards=''
 has() { type -P "$1" >/dev/null; }
 lacks() { missing+=("$1") packages+=("${@:2}"); } # lacks WHAT PACKAGE...
 
-oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-rust=$(cargo --version 2>/dev/null) || rust='cargo 0'
-if ! printf '%s\n' "cargo $oldest" "$rust" | sort -CV; then
-  if has rustup; then
-    # The default toolchain stays as it is.
-    lacks "Rust $oldest or newer" && afterwards='rustup toolchain install stable && rustup override set stable'
-  elif grep -qsx VERSION_CODENAME=bookworm /etc/os-release; then
-    lacks "Rust $oldest or newer" cargo-web ca-certificates
-  else
-    lacks "Rust $oldest or newer" rustup ca-certificates && afterwards='rustup default stable'
-  fi
+at_least() { printf '%s\n' "$1" "$2" | sort -CV; } # at_least WANTED FOUND
+
+rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+if ! at_least "cargo $rust" "$(cargo --version 2>/dev/null)"; then
+  lacks "Rust $rust or newer (https://rustup.rs)"
+  # The default toolchain stays as it is.
+  if has rustup; then afterwards='rustup toolchain install stable && rustup override set stable'; fi
 fi
 echo '#include <stdio.h>' | cc -E - >/dev/null 2>&1 || lacks "a C compiler" gcc libc6-dev
 
 case $1 in full | long) needs_oracles=true ;; *) needs_oracles=false ;; esac
 if [ $needs_oracles = true ]; then
-  if ! has python3; then
-    lacks "Python 3.11 or newer" python3
-  elif ! python3 -c 'import tomllib, venv' 2>/dev/null; then
-    lacks "Python 3.11 or newer as the first python3 on PATH"
-  fi
+  python3 -c 'import pip, sys, venv; sys.exit(sys.version_info < (3, 15))' 2>/dev/null ||
+    lacks "Python 3.15 or newer with pip, as the first python3 on PATH"
+  at_least go1.27 "$(go env GOVERSION 2>/dev/null)" || lacks "Go 1.27 or newer"
   if ! has apt-get || ! has dpkg-deb; then lacks "apt and dpkg (Debian or Ubuntu)"; fi
   has git || [ ! -e .git ] || lacks git git
   if ! has unshare || ! has flock; then

@@ -21,8 +21,11 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install --no-self-update --profile minimal -c llvm-tools 1.95 && rustup override set 1.95
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install --no-self-update --profile minimal -c llvm-tools 1.100 && rustup override set 1.100
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - name: Install a glibc whose source is still in the archive
         if: runner.os == 'Linux'
         run: sudo apt-get update && sudo apt-get install --yes libc6-dev
@@ -37,7 +40,7 @@ jobs:
           trap 'kill $!' EXIT
           ./mechictl --command-timeout=60s put hello world
           ./mechi-control --version
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.runner }}
           path: target/artifacts

@@ -12,18 +12,20 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - name: The tag names the version
         run: |
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
           grep -Fx "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
+      - run: rustup toolchain install --no-self-update --profile minimal 1.100 && rustup override set 1.100
       - run: tests/crates.sh
 
   advisories:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
-      - run: cargo install --locked cargo-deny@0.19.0
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install --no-self-update --profile minimal 1.100 && rustup override set 1.100
+      - run: cargo install --locked cargo-deny@0.22.3
       - run: cargo deny --locked --workspace --exclude-dev check --config deploy/advisories.toml advisories
 
   tests:
@@ -42,8 +44,11 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/download-artifact@v8
         with:
           path: built
       - name: Join the platforms

@@ -14,12 +14,10 @@ use std::sync::{Arc, OnceLock};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
-use tokio_rustls::rustls::{
-    self, AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme,
-};
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError, DigitallySignedStruct, SignatureScheme};
 
 /// The TLS configuration for all endpoints.
 pub(crate) struct TlsContext {
@@ -133,11 +131,8 @@ fn build_connector(pem: &Pem, accepts_any_server: bool) -> Result<TlsConnector, 
     } else {
         Arc::new(trusted_roots(pem.ca.as_deref()).map_err(|error| format!("trusted certificates: {error}"))?)
     };
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| format!("TLS: {error}"))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier::new(check)));
+    let builder =
+        mechi_pki::client_builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(check)));
 
     let mut config = match &pem.identity {
         None => builder.with_no_client_auth(),

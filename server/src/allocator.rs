@@ -12,18 +12,13 @@
 
 use crate::limits::{KEEPS_PAGES_BYTES_MIN, KEEPS_PAGES_CPU_MIN, KEEPS_PAGES_WRITES_MIN, TIDY_INTERVAL};
 use mimalloc::MiMalloc;
+use mimalloc::sys::{mi_collect, mi_option_page_full_retain, mi_option_purge_delay, mi_option_set};
 use rustix::time::{ClockId, clock_gettime};
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-
-/// The id of mimalloc's `mi_option_purge_delay`: for how many milliseconds freed pages are kept.
-const OPTION_PURGE_DELAY: c_int = 15;
-
-/// The id of `mi_option_page_full_retain`: how many full pages of each size a thread keeps for itself.
-const OPTION_PAGE_FULL_RETAIN: c_int = 36;
 
 /// For how long a busy member keeps freed pages.
 const BUSY_PURGE_DELAY_MS: c_long = 250;
@@ -33,13 +28,6 @@ static MAY_KEEP_PAGES: AtomicBool = AtomicBool::new(false);
 
 /// The number of times that the governor has asked all threads to tidy.
 static TIDY_REQUESTS: AtomicU64 = AtomicU64::new(0);
-
-// SAFETY: these functions take no pointers, and mimalloc ignores an option that it does not know.
-unsafe extern "C" {
-    safe fn mi_option_set(option: c_int, value: c_long);
-    safe fn mi_collect(force: bool);
-    safe fn mi_malloc(size: usize) -> *mut u8;
-}
 
 /// The sizes of the two levels of the page table that sled allocates for each database. sled writes to only a few pages
 /// of them.
@@ -57,10 +45,6 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // mimalloc aligns every block to a word, and its call without an alignment does less work.
-        if layout.align() <= align_of::<usize>() {
-            return mi_malloc(layout.size());
-        }
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.alloc(layout) }
     }
@@ -121,7 +105,9 @@ unsafe impl GlobalAlloc for Allocator {
 /// Configures the allocator for startup, during which the member counts as busy.
 pub fn configure(memory_limit: u64) {
     MAY_KEEP_PAGES.store(memory_limit >= KEEPS_PAGES_BYTES_MIN, Relaxed);
-    mi_option_set(OPTION_PAGE_FULL_RETAIN, 0);
+    // No thread keeps full pages for itself.
+    // SAFETY: the call takes no pointer.
+    unsafe { mi_option_set(mi_option_page_full_retain, 0) };
     set_purge_delay(Load::Busy);
 }
 
@@ -133,13 +119,16 @@ enum Load {
 
 fn set_purge_delay(load: Load) {
     let keeps_pages = load == Load::Busy && MAY_KEEP_PAGES.load(Relaxed);
-    mi_option_set(OPTION_PURGE_DELAY, if keeps_pages { BUSY_PURGE_DELAY_MS } else { 0 });
+    let delay_ms = if keeps_pages { BUSY_PURGE_DELAY_MS } else { 0 };
+    // SAFETY: the call takes no pointer.
+    unsafe { mi_option_set(mi_option_purge_delay, delay_ms) };
 }
 
 /// Frees the empty pages of this thread, and gives all kept pages back to the system.
 pub fn tidy() {
     let force = true;
-    mi_collect(force);
+    // SAFETY: the call takes no pointer, and frees only pages without a live block.
+    unsafe { mi_collect(force) };
 }
 
 /// Calls [`tidy`] if the [`Governor`] has asked for that since this thread's last call.

@@ -42,10 +42,10 @@ def fixed(short: int, long: int) -> int:
     return long if SCALE else short
 
 
-def needs(*programs: str, packages: str) -> pytest.MarkDecorator:
+def needs(*programs: str, source: str) -> pytest.MarkDecorator:
     """Marks a test that needs programs which tests/oracles.sh cannot fetch."""
     missing = [program for program in programs if not shutil.which(program)]
-    return pytest.mark.skipif(bool(missing), reason=f"needs {' and '.join(missing)} (Debian: {packages})")
+    return pytest.mark.skipif(bool(missing), reason=f"needs {' and '.join(missing)} ({source})")
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from conftest import ORACLES
 
-VERSION = "3.7.4"
+VERSION = "3.7.5"
 ETCD = ORACLES / f"etcd-{VERSION}"
 
 

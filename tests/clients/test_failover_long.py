@@ -28,13 +28,13 @@ CLIENTV3 = {
     ),
     "3.4": ("go.etcd.io/etcd/clientv3", "go.etcd.io/etcd@v0.5.0-alpha.5.0.20200910180754-dd1b699fc489"),
     "3.5.0": ("go.etcd.io/etcd/client/v3", "go.etcd.io/etcd/client/v3@v3.5.0"),
-    "3.7.4": ("go.etcd.io/etcd/client/v3", "go.etcd.io/etcd/client/v3@v3.7.4"),
+    "3.7.5": ("go.etcd.io/etcd/client/v3", "go.etcd.io/etcd/client/v3@v3.7.5"),
 }
 # Each client's build, and its command.
 BUILDS = {
     f"clientv3-{version}": (
         f"""test -z "$(gofmt -l .)" && sed -i 's|"go.etcd.io/etcd/client/v3"|"{package}"|' main.go
-        printf 'module failover\\ngo 1.26\\n' >go.mod
+        printf 'module failover\\ngo 1.27\\n' >go.mod
         printf 'require %s\\n' {" ".join(modules.split())} | tr @ ' ' >>go.mod
         go build -mod=mod -o client main.go && go vet -mod=mod main.go""",
         ["./client"],
@@ -44,24 +44,24 @@ BUILDS = {
     "python": ("", [sys.executable, "./client.py"]),
     "cpp": (
         """protoc --cpp_out=. --grpc_out=. --plugin=protoc-gen-grpc="$(command -v grpc_cpp_plugin)" rpc.proto
-        c++ -Wall -Werror -o client client.cc rpc*.pb.cc $(pkg-config --cflags --libs grpc++ protobuf)""",
+        c++ -std=c++23 -Wall -Werror -o client client.cc rpc*.pb.cc $(pkg-config --cflags --libs grpc++ protobuf)""",
         ["./client"],
     ),
     "node": (
-        """cp $0/node/package.json . && npm install --silent --no-audit --prefer-offline
+        """cp $0/node/package.json . && npm install --engine-strict --silent --no-audit --prefer-offline
         npx oxlint --deny-warnings *.js""",
         ["node", "./client.js"],
     ),
     "jetcd": (
         """mvn -B -q -f $0/java/pom.xml dependency:copy-dependencies -DoutputDirectory="$PWD/lib"
-        javac -Xlint:all,-classfile -Werror -cp 'lib/*' Failover.java""",
+        javac --release 25 -Xlint:all,-classfile -Werror -cp 'lib/*' Failover.java""",
         ["java", "-XX:TieredStopAtLevel=1", "-cp", "./:./lib/*", "Failover"],
     ),
 }
 MARKS = {
-    "cpp": needs("c++", "grpc_cpp_plugin", packages="g++ libgrpc++-dev libprotobuf-dev protobuf-compiler-grpc"),
-    "node": needs("node", "npm", packages="nodejs npm"),
-    "jetcd": needs("javac", "mvn", packages="default-jdk-headless maven"),
+    "cpp": needs("c++", "grpc_cpp_plugin", source="Debian: g++ libgrpc++-dev libprotobuf-dev protobuf-compiler-grpc"),
+    "node": needs("node", "npm", source="Node.js 26"),
+    "jetcd": needs("javac", "mvn", source="Java 25 and Maven 3.10"),
 }
 
 

@@ -47,7 +47,7 @@ OLDEST = "document.querySelector('#detail .list a:last-child').dataset.id"
 CRAMPED = """[...document.querySelectorAll('html, section, .list, .name')].filter(node => node.matches('.name')
     ? node.getBoundingClientRect().width < Math.min(100, 5 * node.textContent.length)
     : node.scrollWidth > node.clientWidth).map(node => node.textContent)"""
-needs_chromium = needs("chromium", packages="chromium")
+needs_chromium = needs("chromium", source="Debian: chromium")
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to act as another user")
 NOBODY = 65534
 

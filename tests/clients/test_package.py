@@ -45,7 +45,19 @@ def launchers(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("launchers")
     for name in ["mechi", "mechictl", "mechi-control"]:
         program = f'-DPROGRAM="{PROGRAMS.resolve() / name}"'
-        passes("cc", "-xc", "-static-pie", "-s", "-Wl,-z,now", program, "-o", folder / name, "-", input=LAUNCHER)
+        passes(
+            "cc",
+            "-std=c23",
+            "-xc",
+            "-static-pie",
+            "-s",
+            "-Wl,-z,now",
+            program,
+            "-o",
+            folder / name,
+            "-",
+            input=LAUNCHER,
+        )
     return folder
 
 
@@ -72,7 +84,7 @@ def serves_a_put(programs: Path, home: Path) -> None:
 def components(artifact: Path) -> dict[str, dict]:
     """Those of its SBOM, which must be valid and name this artifact."""
     file = Path(f"{artifact}.cdx.json")
-    passes(sys.executable, "-c", VALIDATOR, file, env=os.environ | {"PYTHONPATH": str(ORACLES / "cyclonedx-11.12.0")})
+    passes(sys.executable, "-c", VALIDATOR, file, env=os.environ | {"PYTHONPATH": str(ORACLES / "cyclonedx-11.14.0")})
     bom = json.loads(file.read_text())
     assert bom["metadata"]["component"]["hashes"][0]["content"] == hashlib.sha256(artifact.read_bytes()).hexdigest()
     known = {one["bom-ref"] for one in bom["components"]}
@@ -145,7 +157,7 @@ def test_each_component_is_in_the_sboms_and_has_its_licence_text(out: Path) -> N
 def test_each_accepted_advisory_has_a_vex_statement_that_links_to_the_sbom(out: Path) -> None:
     [archive] = out.glob("*.tar.gz")
     file = Path(f"{archive}.vex.json")
-    passes(sys.executable, "-c", VALIDATOR, file, env=os.environ | {"PYTHONPATH": str(ORACLES / "cyclonedx-11.12.0")})
+    passes(sys.executable, "-c", VALIDATOR, file, env=os.environ | {"PYTHONPATH": str(ORACLES / "cyclonedx-11.14.0")})
 
     stated = {entry["id"]: entry for entry in json.loads(file.read_text())["vulnerabilities"]}
     accepted = tomllib.loads((TOP / "deploy/advisories.toml").read_text())["advisories"]["ignore"]
@@ -165,12 +177,12 @@ def test_a_crate_without_the_notice_that_its_licence_demands_is_refused(tmp_path
             crate_texts("new", licence, tmp_path)
 
 
-@needs("lintian", packages="lintian")
+@needs("lintian", source="Debian: lintian")
 def test_lintian_has_no_error_and_no_warning(out: Path) -> None:
     passes("lintian", "--no-cfg", "--fail-on=error,warning", *out.glob("*.deb"))
 
 
-@needs("systemd-analyze", packages="systemd")
+@needs("systemd-analyze", source="Debian: systemd")
 def test_systemd_accepts_the_unit_and_rates_its_exposure_low(out: Path, tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name
     unit.write_text(UNIT.read_text().replace("=/usr/bin/mechi", f"={out.parent}/mechi"))
@@ -196,7 +208,7 @@ def test_the_installation_hides_the_settings_from_other_users(out: Path, tmp_pat
     assert (settings.stat().st_mode & 0o777 if settings.exists() else None) == after
 
 
-@needs("buildah", packages="buildah")
+@needs("buildah", source="Debian: buildah")
 def test_the_index_has_the_images_of_both_architectures_with_their_labels(launchers: Path, tmp_path: Path) -> None:
     release = [TOP / "deploy/release", "--programs", launchers, "--out", tmp_path, f"--url={URL}.git"]
     passes(*release, "--target=x86_64-unknown-linux-gnu", "image")

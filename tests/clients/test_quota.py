@@ -164,9 +164,9 @@ def test_rules_survive_a_restart_a_backup_a_snapshot_and_a_visit_to_etcd(tmp_pat
         eventually("a backup", lambda: subprocess.run(restore, cwd=tmp_path, capture_output=True).returncode == 0)
     assert "etcd does not enforce them" in run(MECHI, "export", "exported.db", f"--data-dir={port}")
     run(MECHI, "import", "saved.db", "--data-dir=imported")
-    run(ORACLES / "etcd-3.7.4/etcdutl", "snapshot", "restore", "exported.db", "--data-dir=etcd")
+    run(ORACLES / "etcd-3.7.5/etcdutl", "snapshot", "restore", "exported.db", "--data-dir=etcd")
     visit = reserve_port()
-    with start_member(tmp_path, visit, "--data-dir=etcd", program=ORACLES / "etcd-3.7.4/etcd"):
+    with start_member(tmp_path, visit, "--data-dir=etcd", program=ORACLES / "etcd-3.7.5/etcd"):
         eventually("etcd takes the write", lambda: attempt(visit, "put /a/2 v")[0] == 0)
     for directory in [port, "restored", "imported", "etcd"]:
         must_refuse(directory)

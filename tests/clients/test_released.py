@@ -129,7 +129,7 @@ def run(session: Path, programs: Path, home: Path) -> list[Result]:
 
     (home / "results").mkdir()
     namespaces = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
-    path = f"{programs}:{ORACLES}/etcd-3.7.4:{os.environ['PATH']}"
+    path = f"{programs}:{ORACLES}/etcd-3.7.5:{os.environ['PATH']}"
     environment = {"HOME": str(home), "PATH": path}
     line = [*namespaces, "bash", "-o", "pipefail", "-c", "\n".join(script)]
     subprocess.run(line, cwd=home, env=environment, stdout=sys.stderr, timeout=2 * WAIT_SECONDS, check=True)
@@ -153,7 +153,7 @@ def extends(new: Any, old: Any) -> bool:
     if isinstance(new, dict) and isinstance(old, dict):
         return all(key in new and extends(new[key], inner) for key, inner in old.items())
     if isinstance(new, list) and isinstance(old, list):
-        return len(new) == len(old) and all(map(extends, new, old))
+        return len(new) == len(old) and all(map(extends, new, old, strict=True))
     return new == old
 
 

@@ -13,16 +13,16 @@ from conftest import ORACLES, TOP, WAIT_SECONDS
 WITH_MICROMAMBA = ["actionlint", "container-runtime", "helm-4.2.0", "kube-apiserver-1.34.3", "kubelet-1.34.3"]
 FETCHED = [
     *WITH_MICROMAMBA,
-    "cyclonedx-11.12.0",
+    "cyclonedx-11.14.0",
     "etcd-3.4",
     "etcd-3.5.1",
-    "etcd-3.7.4",
+    "etcd-3.7.5",
     "etcd-client-0.21.1",
     "etcdctl-3.4",
     "kubectl-1.37",
     "mechi-22d1609",
-    "mechi-69c1b31d",
     "mechi-891b699",
+    "mechi-9e4e45b3",
     "postgresql",
     "prometheus",
     "promtool",
@@ -60,7 +60,7 @@ def test_an_oracle_that_cannot_be_fetched_fails_the_set_up(tmp_path: Path, oracl
     oracles.mkdir()
     for other in {*FETCHED} - {oracle}:
         (oracles / other).symlink_to(ORACLES / other)
-    offline = dict.fromkeys(["apt-get", "apt-cache", "cargo", "python3"], "exit 1") | {"go": "echo go9; [ $1 = env ]"}
+    offline = dict.fromkeys(["apt-get", "apt-cache", "cargo", "go", "python3"], "exit 1")
     if (ORACLES / "kube-apiserver-1.34.3").exists():
         offline["micromamba"] = "exit 1"
     code, output = run(tmp_path, [TOP / "tests/oracles.sh"], offline, MECHI_ORACLES=str(oracles))
@@ -99,7 +99,8 @@ def test_a_run_fails_without_a_test_with_a_crash_and_with_a_skip(tmp_path: Path,
 
     for variables, text in [
         ({"PASSED": "0"}, "no test ran"),
-        ({"PASSED": "2", "THEN": "kill -9 $$"}, "program FAILED"),
+        ({"PASSED": "2", "THEN": "kill -9 $$"}, "\n2 passed, 1 failed\n"),
+        ({"PASSED": "0", "THEN": "echo running 7 tests; kill -ABRT $$"}, "\n0 passed, 7 failed\n"),
         ({"PASSED": "2", "THEN": 'echo skip >>"${MECHI_SKIPS:?}"', "MECHI_SKIPS": "/dev/null"}, "program FAILED"),
     ]:
         code, output = run_with_fakes(tmp_path, tier, **variables)

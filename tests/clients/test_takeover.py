@@ -19,7 +19,7 @@ from etcd_cluster import etcd_cluster, issue
 MEGABYTES = int(os.environ.get("MECHI_TAKEOVER_MB", fixed(1, 100)))
 
 
-@pytest.mark.parametrize("version", ["3.5.1", "3.7.4"] if MEGABYTES > 1 else ["3.7.4"])
+@pytest.mark.parametrize("version", ["3.5.1", "3.7.5"] if MEGABYTES > 1 else ["3.7.5"])
 def test_go_clients_lose_no_write_event_or_lease(version: str, tmp_path: Path) -> None:
     program, size = tmp_path / "clients", MEGABYTES
     subprocess.run(["go", "build", "-o", program, "./takeover"], cwd=Path(__file__).with_name("go"), check=True)

@@ -19,7 +19,7 @@ from conftest import ORACLES, WAIT_SECONDS, Process, Secured, eventually, reserv
 from etcd_cluster import etcd_cluster, issue
 from test_patroni import ask, patroni
 
-VERSIONS = pytest.mark.parametrize("version", ["3.5.1", "3.7.4"])
+VERSIONS = pytest.mark.parametrize("version", ["3.5.1", "3.7.5"])
 MAPS = "/api/v1/namespaces/default/configmaps"
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager"
 
@@ -50,7 +50,7 @@ def writing(what: str, write: Callable[[int], object]) -> Iterator[tuple[list[fl
         thread.join()
 
 
-@pytest.mark.parametrize(("version", "kubernetes"), [("3.5.1", "1.23.6"), ("3.5.1", "1.34.3"), ("3.7.4", "1.34.3")])
+@pytest.mark.parametrize(("version", "kubernetes"), [("3.5.1", "1.23.6"), ("3.5.1", "1.34.3"), ("3.7.5", "1.34.3")])
 def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, kubernetes: str, tmp_path: Path) -> None:
     port = reserve_port()
     server = f"https://127.0.0.1:{port}"

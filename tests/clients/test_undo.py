@@ -28,7 +28,7 @@ from conftest import MECHI, ORACLES, PROGRAMS, WAIT_SECONDS, Process, eventually
 SERVERS = {
     "mechi": MECHI,
     "etcd-3.5": ORACLES / "etcd-3.5.1/etcd",
-    "etcd-3.7": ORACLES / "etcd-3.7.4/etcd",
+    "etcd-3.7": ORACLES / "etcd-3.7.5/etcd",
 }
 # Above 10,000 changes, the server walks the keys to measure a list at an old revision.
 KEYS = int(os.environ.get("MECHI_UNDO_KEYS", fixed(11_000, 200_000)))

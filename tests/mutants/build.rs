@@ -1,7 +1,8 @@
 //! Copies the core into the build folder and patches the mutants into the copy.
 
-// Only the tests read some fields of a mutant.
-#[allow(dead_code)]
+// The library shares these two files. It exports their items, and only its tests read some fields of a mutant.
+#![allow(dead_code, unreachable_pub)]
+
 #[path = "src/patch.rs"]
 mod patch;
 #[path = "src/table.rs"]

@@ -7,6 +7,7 @@
 //! | question | where |
 //! | --- | --- |
 //! | How does a handshake use all this? | [`Verifier`], in `handshake.rs` |
+//! | Which cryptography does it run on? | [`provider()`] |
 //! | Is a certificate trusted? | [`Roots::verify`], in `chain.rs`, with `name_constraints.rs` and `policy.rs` |
 //! | Is it for this host? | [`Certificate::is_for`], in `names.rs` |
 //! | What does it say? | [`Certificate`], with `extensions.rs` |
@@ -27,10 +28,12 @@ mod name_constraints;
 mod names;
 mod policy;
 mod private_key;
+mod provider;
 mod public_key;
 
 pub use certificate::{Certificate, Usage};
 pub use chain::{Refusal, Roots};
 pub use handshake::{Check, Verifier, certified_key, server_name};
 pub use private_key::PrivateKey;
+pub use provider::{client_builder, provider, server_builder};
 pub use public_key::{Algorithm, Curve, Hash, PublicKey};

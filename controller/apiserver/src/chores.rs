@@ -33,7 +33,7 @@ impl ApiServer {
         let mut published_servers = None;
         let mut has_published_authority = false;
 
-        for second in 0_i64.. {
+        for second in 0..i64::MAX {
             let is_announcement_due = second % ANNOUNCE_SECONDS == 0;
 
             if self.has_controllers && (is_announcement_due || !has_published_authority) {

@@ -36,13 +36,13 @@ pub fn roots(pem: &[u8]) -> Result<Roots> {
 
 /// Begins a client's configuration, which trusts these CAs.
 pub(crate) fn tls(roots: Arc<Roots>) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(roots)))
+    mechi_pki::client_builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(roots)))
 }
 
 /// A client configuration that accepts any server certificate, and presents no client certificate.
 pub(crate) fn unverified() -> Arc<ClientConfig> {
     let verifier = Arc::new(Verifier::new(Arc::new(AnyServer)));
-    Arc::new(ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    Arc::new(mechi_pki::client_builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 #[derive(Debug)]

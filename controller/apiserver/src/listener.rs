@@ -19,7 +19,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
@@ -27,7 +26,7 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 pub(crate) fn tls(presented: Arc<SingleCertAndKey>, clients: Roots) -> TlsAcceptor {
     let verifier = Verifier::new(Arc::new(clients.clone())).naming(&clients).optional();
     let mut config =
-        ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier)).with_cert_resolver(presented);
+        mechi_pki::server_builder().with_client_cert_verifier(Arc::new(verifier)).with_cert_resolver(presented);
 
     // A resumed session would skip the check of a certificate that has expired since.
     config.session_storage = Arc::new(NoServerSessionStorage {});

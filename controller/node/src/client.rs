@@ -177,7 +177,7 @@ fn tls_config(authority: &[u8], user: &Value) -> Result<(ClientConfig, Option<Ce
     // Mechi's verifier follows Go's rules, so that it accepts the certificates that kubectl accepts.
     let roots = mechi_pki::Roots::of_pem(authority).context("there is no CA certificate in PEM")?;
     let verifier = Arc::new(Verifier::new(Arc::new(roots)));
-    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+    let builder = mechi_pki::client_builder().dangerous().with_custom_certificate_verifier(verifier);
 
     let chain = read_pem(user, "client-certificate")?;
     let key = read_pem(user, "client-key")?;

@@ -243,9 +243,7 @@ fn a_file_with_certificate_and_key_gives_the_kubeconfig_only_the_certificate() {
 
 #[tokio::test]
 async fn an_idle_connection_is_closed_and_one_with_a_watch_is_not() {
-    use tokio_rustls::rustls::{
-        ClientConfig, RootCertStore, pki_types::CertificateDer, pki_types::pem::PemObject as _,
-    };
+    use tokio_rustls::rustls::{RootCertStore, pki_types::CertificateDer, pki_types::pem::PemObject as _};
     let mut options = Options::default();
     options.idle_timeout = Duration::from_secs(1);
     let client = Client::start_on(Local::new(1), options).await;
@@ -253,7 +251,7 @@ async fn an_idle_connection_is_closed_and_one_with_a_watch_is_not() {
     let address = socket.local_addr().unwrap();
     let (credentials, mut roots) = (client.api.credentials(address).unwrap(), RootCertStore::empty());
     roots.add(CertificateDer::from_pem_slice(authority(&credentials).as_bytes()).unwrap()).unwrap();
-    let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = mechi_pki::client_builder().with_root_certificates(roots).with_no_client_auth();
     let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
     tokio::spawn(client.api.clone().serve(socket, credentials));
     let open = async |query: &str| {

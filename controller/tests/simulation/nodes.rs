@@ -218,8 +218,8 @@ impl Machines {
 
     /// Ends all faults: machines return, or their nodes are deleted. The first two machines accept all pods.
     pub(crate) fn heal(&mut self, fixture: &mut Fixture) {
-        for n in 0..2 {
-            let node = fixture.stored::<Node>("", &self.all[n].name);
+        for machine in &self.all[..2] {
+            let node = fixture.stored::<Node>("", &machine.name);
             if let Some(node) = node.filter(|node| user_taint(node).is_some()) {
                 taint(fixture, &node);
             }

@@ -34,7 +34,7 @@ pub(super) async fn define_custom_resource(api: &Api) -> Result<()> {
 
 /// Runs until the future is dropped. Increments `filled` for each namespace that it has filled.
 pub(super) async fn run(api: &Api, trace: &Trace, filled: &mut u64) {
-    for round in 0_u64.. {
+    for round in 0..u64::MAX {
         if fill_namespace(api, trace, &format!("round-{round}")).await.is_some() {
             *filled += 1;
         }

@@ -269,7 +269,7 @@ impl Counter {
     /// The next number, if it is below `limit`.
     fn next_below(&self, limit: i64) -> Option<i64> {
         let increment = |next| if next < limit { Some(next + 1) } else { None };
-        self.next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()
+        self.next.try_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()
     }
 
     fn has_reached(&self, limit: i64) -> bool {

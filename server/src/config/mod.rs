@@ -43,7 +43,7 @@ use std::time::Duration;
 use urls::Url;
 
 /// The version of etcd whose behaviour this server has, as clients and tools read it.
-pub const ETCD_VERSION: &str = "3.7.4";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The cluster's and the storage's version that goes with [`ETCD_VERSION`].
 pub const CLUSTER_VERSION: &str = "3.7.0";

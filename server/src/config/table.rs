@@ -1,7 +1,7 @@
 //! Every flag that etcd knows, with its default, its kind, and whether it has an effect in Mechi.
 //!
 //! One table serves the command line, the environment, the config file and `--help`, so that no flag can be known to
-//! one of them and unknown to another. Names and defaults are those of etcd 3.7.4; the `experimental-` spellings are
+//! one of them and unknown to another. Names and defaults are those of etcd 3.7.5; the `experimental-` spellings are
 //! those of etcd 3.6.
 
 use super::pasted_text;

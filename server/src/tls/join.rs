@@ -19,9 +19,8 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{ClientConfig, Error};
 
 /// The ALPN name of a connection that may only ask to join.
 pub(super) const PROTOCOL: &[u8] = b"mechi-join";
@@ -118,9 +117,8 @@ impl Tls {
 /// Opens a TLS connection without a client certificate. The member at `host` must present a certificate from a CA whose
 /// hash is among `hashes`.
 pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result<TlsStream<TcpStream>> {
-    let provider = Arc::new(default_provider());
     let verifier = Verifier::new(Arc::new(PinnedCas { hashes: hashes.to_vec() }));
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let config = mechi_pki::client_builder();
     let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
 

@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::crypto::ring::{Ticketer, default_provider};
+use tokio_rustls::rustls::crypto::ring::Ticketer;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
@@ -226,7 +226,7 @@ impl Builder {
 
 /// The crypto provider, limited to the cipher suites that the settings allow. The suites of TLS 1.3 are always allowed.
 fn provider(protocol: &Protocol) -> CryptoProvider {
-    let mut provider = default_provider();
+    let mut provider = mechi_pki::provider();
     if !protocol.suites.is_empty() {
         let wanted = |name: &str| name.starts_with("TLS13_") || protocol.suites.contains(&name);
         provider.cipher_suites.retain(|suite| wanted(&format!("{:?}", suite.suite())));

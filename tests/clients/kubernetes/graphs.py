@@ -28,7 +28,7 @@ class Player:
             self.create(CRDS, "", {"name": f"{kind.plural}.{group}"}, spec=spec)
 
     @classmethod
-    def of(cls, api: Api) -> "Player":
+    def of(cls, api: Api) -> Player:
         tls = ssl.create_default_context(cafile=api.authority)
         return cls(urlsplit(api.server).port, tls, {"Authorization": f"Bearer {api.token}"})
 

@@ -138,13 +138,13 @@ class Machine:
         assert any(line.startswith("lo ") for line in lines), f"the machine's links are listed: {lines}"
         return sorted(lines)
 
-    def start(self, name: str, flags: str) -> "Program":
+    def start(self, name: str, flags: str) -> Program:
         """Starts `mechi-control`."""
         log, script = self.folder / f"{name}.log", f"echo $$; exec mechi-control {flags}"
         child = self.popen(script, log=log, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
         return Program(self, child, int(child.first_line()))
 
-    def up(self, flags: str) -> "Program":
+    def up(self, flags: str) -> Program:
         program = self.start("up", f"up {flags}")
         self.kubeconfig = program.child.stdout.readline().strip()
         assert self.kubeconfig, program.child.logged()

@@ -101,11 +101,11 @@ class Node:
     owners: tuple[tuple[int, bool], ...]
     is_terminating: bool = False
 
-    def without(self, finalizer: str) -> "Node | None":
+    def without(self, finalizer: str) -> Node | None:
         left = self.finalizers - {finalizer}
         return replace(self, finalizers=left) if left or not self.is_terminating else None
 
-    def disowned(self, owners: set[int]) -> "Node":
+    def disowned(self, owners: set[int]) -> Node:
         return replace(self, owners=tuple(pair for pair in self.owners if pair[0] not in owners))
 
     def waits(self) -> bool:

@@ -217,7 +217,7 @@ def test_a_flag_that_would_have_no_effect_is_refused(flags):
     assert "error:" in said and "unexpected argument" not in said, said
 
 
-@pytest.mark.parametrize("program", [MECHI, ORACLES / "etcd-3.7.4/etcd"], ids=["mechi", "etcd"])
+@pytest.mark.parametrize("program", [MECHI, ORACLES / "etcd-3.7.5/etcd"], ids=["mechi", "etcd"])
 def test_up_on_a_store_with_users_compacts_it_and_keeps_a_foreign_kubeconfig(tmp_path, program):
     with running(tmp_path, program=program) as port:
         first = [PROGRAMS / "mechictl", f"--endpoints=127.0.0.1:{port}", f"--command-timeout={WAIT_SECONDS}s"]

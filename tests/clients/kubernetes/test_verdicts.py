@@ -114,7 +114,7 @@ def test_the_search_goes_on_and_shows_its_progress_while_runs_wait_for_their_pat
     assert run.returncode == 0 and "0 of 3 faults; running: 0;" in progress and "verdict: passed" in progress, progress
 
 
-@needs("unshare", packages="util-linux")
+@needs("unshare", source="Debian: util-linux")
 def test_an_operator_with_only_the_in_cluster_configuration_gets_faults(tmp_path: Path) -> None:
     if subprocess.run(["unshare", "--map-root-user", "--mount", "true"]).returncode != 0:
         pytest.skip("needs user namespaces")

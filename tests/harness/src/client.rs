@@ -126,7 +126,7 @@ fn tls_config(folder: &Path) -> Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(read_chain("members-ca.crt")?);
 
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = mechi_pki::client_builder().with_root_certificates(roots);
     let mut config = builder.with_client_auth_cert(read_chain("client.crt")?, key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)

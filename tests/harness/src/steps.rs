@@ -21,7 +21,7 @@ impl Server {
         Self::temporary(Kind::Mechi, flags).expect("a temporary folder")
     }
 
-    /// Configures a member of this build or of etcd 3.7.4 in a temporary folder, without starting it.
+    /// Configures a member of this build or of etcd 3.7.5 in a temporary folder, without starting it.
     pub fn newest(kind: Kind, flags: &[&str]) -> Self {
         let mut server = Self::temporary(kind, flags).expect("a temporary folder");
         server.program = Some(oracle::newest(kind));

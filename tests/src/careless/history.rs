@@ -121,7 +121,7 @@ async fn client(machine: usize, endpoint: String, seen: Arc<Mutex<Seen>>, seed: 
     let (mut rng, mut connection) = (Rng::new(seed ^ (machine as u64) << 32), None);
     let starts = || lock(&seen).starts.get(&machine).cloned().unwrap_or_default();
     let earlier = lock(&seen).earlier;
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         if connection.is_none() {
             connection = timeout(REQUEST_MAX, Client::connect(&endpoint)).await.ok().and_then(Result::ok);
         }

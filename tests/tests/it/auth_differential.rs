@@ -1,4 +1,4 @@
-//! Several users with random roles get the same answers from Mechi and from etcd 3.7.4. Older versions of etcd have published
+//! Several users with random roles get the same answers from Mechi and from etcd 3.7.5. Older versions of etcd have published
 //! ways around their permissions.
 
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! Invalid flags, each on Mechi and on a real etcd 3.7.4.
+//! Invalid flags, each on Mechi and on a real etcd 3.7.5.
 
 use Expect::{Differs, Ours, Same};
 use mechi_harness::command::{self, Ran};

@@ -1,4 +1,4 @@
-//! Invalid requests, each on Mechi and on a real etcd 3.7.4; for invalid flags see `bad_flags.rs`.
+//! Invalid requests, each on Mechi and on a real etcd 3.7.5; for invalid flags see `bad_flags.rs`.
 
 use bytes::Bytes;
 use mechi_harness::client::Client;

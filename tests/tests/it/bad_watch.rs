@@ -1,4 +1,4 @@
-//! Invalid watch requests, response by response as a real etcd 3.7.4.
+//! Invalid watch requests, response by response as a real etcd 3.7.5.
 
 use mechi_harness::client::Client;
 use mechi_harness::process::{Kind, Server};

@@ -1,4 +1,4 @@
-//! Random histories on Mechi and on a real etcd 3.7.4, with equal answers.
+//! Random histories on Mechi and on a real etcd 3.7.5, with equal answers.
 //!
 //! [`is_explained`] names the two known differences. Any other one fails with the seed and the number of the operation.
 //! Watches of the past, `HashKV` of past revisions and a watch over the whole run are compared, too. In clusters of

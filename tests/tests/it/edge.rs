@@ -28,7 +28,7 @@ async fn ask(server: &Server, method: Method, path: &str, headers: &[(&str, &str
     (response.status().as_u16(), status.code(), status.message().to_owned())
 }
 
-/// The answers of etcd 3.7.4.
+/// The answers of etcd 3.7.5.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_grpc_requests_are_refused_like_by_grpc_go() {
     let server = Server::mechi(&PATIENT).started();

@@ -16,7 +16,7 @@ async fn status_has_the_fields_that_tools_read() {
     }
     let status = client.status().await.expect("answers");
     let header = status.header.expect("a header");
-    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.4", "3.7.0"));
+    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.5", "3.7.0"));
     assert_eq!(header.revision, 101);
     assert_eq!((status.leader, status.raft_term), (header.member_id, header.raft_term));
     assert!(header.cluster_id != 0 && status.raft_term > 0);

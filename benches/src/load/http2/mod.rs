@@ -304,7 +304,7 @@ impl Http2 {
     }
 
     fn settings(&mut self, payload: &[u8]) -> Result<()> {
-        for setting in payload.chunks_exact(6) {
+        for setting in payload.as_chunks::<6>().0 {
             let (name, value) = setting.split_at(2);
             let value = u32::from_be_bytes(value.try_into().expect("four bytes"));
             match u16::from_be_bytes(name.try_into().expect("two bytes")) {

@@ -13,7 +13,7 @@ struct TestListener {
 impl Listener for TestListener {
     fn message(&mut self, client: usize, message: &[u8]) -> Result<Option<Bytes>> {
         self.messages.push((client, message.to_vec()));
-        Ok((message == [b'?']).then(|| Bytes::from_static(b"more")))
+        Ok((message == b"?").then(|| Bytes::from_static(b"more")))
     }
 
     fn done(&mut self, client: usize, began: Instant) -> Option<(Bytes, Instant)> {

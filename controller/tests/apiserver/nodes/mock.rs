@@ -20,7 +20,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
-use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub(super) const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -85,7 +84,8 @@ impl Served {
     }
 
     pub(super) async fn connect(&self, name: &str, own: Option<Identity>) -> std::io::Result<TlsStream<TcpStream>> {
-        let tls = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier(&self.admin)));
+        let tls =
+            mechi_pki::client_builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier(&self.admin)));
         let tls = match own {
             Some(own) => tls.with_client_cert_resolver(own),
             None => tls.with_no_client_auth(),
@@ -128,7 +128,7 @@ impl Mock {
         answer: impl Fn(Request<()>, &Value) -> Response<Body> + Clone + Send + Sync + 'static,
     ) -> Self {
         let own = identity(admin, signing_request("kubelet-serving", "system:node:n", "system:nodes", &[host])).await;
-        let tls = ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier(admin).optional()));
+        let tls = mechi_pki::server_builder().with_client_cert_verifier(Arc::new(verifier(admin).optional()));
         let tls = TlsAcceptor::from(Arc::new(tls.with_cert_resolver(own)));
         let (socket, mut task) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), JoinSet::new());
         let (port, requests) = (socket.local_addr().unwrap().port(), Arc::<Mutex<Vec<Value>>>::default());

@@ -146,8 +146,8 @@ impl Reads {
         self.attempts += 1;
         let parts = [self.member.0, self.boot, self.attempts];
         let mut context = Context::default();
-        for (slot, part) in context.chunks_exact_mut(8).zip(parts) {
-            slot.copy_from_slice(&part.to_be_bytes());
+        for (slot, part) in context.as_chunks_mut().0.iter_mut().zip(parts) {
+            *slot = part.to_be_bytes();
         }
 
         let reads = self.waiting.drain(..).collect();

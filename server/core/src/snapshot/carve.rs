@@ -87,8 +87,7 @@ pub(crate) fn records_before_damage(name: &str, file: &[u8]) -> Vec<Entry> {
 
 /// The offset of the first sector of zeros, or else the length of a file that was truncated.
 fn damage_offset(file: &[u8]) -> Option<usize> {
-    let is_zeros = |sector: &[u8]| sector.iter().all(|byte| *byte == 0);
-    if let Some(sector) = file.chunks_exact(SECTOR_BYTES).position(is_zeros) {
+    if let Some(sector) = file.as_chunks().0.iter().position(|sector| *sector == [0; SECTOR_BYTES]) {
         return Some(sector * SECTOR_BYTES);
     }
 

@@ -136,7 +136,7 @@ impl Manifest {
                 sum: u64_at(body, TALLY_AT + 16),
             },
             author: u64_at(body, AUTHOR_AT),
-            chunks: descriptions.chunks_exact(DESCRIPTION_BYTES).map(Chunk::decode).collect(),
+            chunks: descriptions.as_chunks::<DESCRIPTION_BYTES>().0.iter().map(|bytes| Chunk::decode(bytes)).collect(),
         })
     }
 }

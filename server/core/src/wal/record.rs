@@ -222,8 +222,8 @@ fn read_numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
     }
 
     let mut numbers = [0; N];
-    for (number, bytes) in numbers.iter_mut().zip(body.chunks_exact(NUMBER_BYTES)) {
-        *number = u64::from_le_bytes(bytes.try_into().ok()?);
+    for (number, bytes) in numbers.iter_mut().zip(body.as_chunks::<NUMBER_BYTES>().0) {
+        *number = u64::from_le_bytes(*bytes);
     }
     Some(numbers)
 }

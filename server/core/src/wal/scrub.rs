@@ -76,7 +76,7 @@ impl SegmentCheck {
             return Err(corrupt(Position { offset: length, ..self.at }, detail));
         }
 
-        for sector in piece.chunks_exact(SECTOR_BYTES) {
+        for sector in piece.as_chunks::<SECTOR_BYTES>().0 {
             self.check_sector(sector)?;
         }
         Ok(())

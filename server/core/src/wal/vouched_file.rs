@@ -109,7 +109,7 @@ pub(super) fn check<D: Disk>(disk: &D, dir: &str, wanted: Position) -> Result<()
     }
 
     let mut highest = Position::default();
-    for (number, slot) in (0..).zip(bytes.chunks_exact(SLOT_BYTES as usize)) {
+    for (number, slot) in (0..).zip(bytes.as_chunks::<{ SLOT_BYTES as usize }>().0) {
         let position = slot.first_chunk().and_then(decode);
         let padding = if position.is_some() { &slot[CONTENT_BYTES..] } else { slot };
         if padding.iter().any(|byte| *byte != 0) {

@@ -138,7 +138,7 @@ async fn livez_and_readyz_are_exact() {
 
 #[tokio::test]
 async fn version_metrics_and_unknown_paths() {
-    let version = "{\"etcdserver\":\"3.7.4\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}";
+    let version = "{\"etcdserver\":\"3.7.5\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}";
     assert_eq!(get(Fake::default(), "/version").await, (200, version.into()));
     assert_eq!(get(Fake::default(), "/nope").await, (404, "404 page not found\n".into()));
     let (code, text) = get(Fake { status: led(), ..Fake::default() }, "/metrics").await;

@@ -197,7 +197,10 @@ fn transport(variables: &Variables) -> Result<Transport> {
     let proxy = |name: &str| variables.first(&[name, &name.to_ascii_uppercase()]).unwrap_or_default();
     let proxies = Matcher::builder().https(proxy("https_proxy")).http(proxy("http_proxy")).no(proxy("no_proxy"));
 
-    Transport::new(variables.get("AWS_CA_BUNDLE"), proxies.build()).context("AWS_CA_BUNDLE")
+    // A proxy that cannot be read must not be bypassed. Its URL may hold a password, so the error does not show it.
+    let proxies = proxies.build_strict().ok().context("https_proxy or http_proxy is not the URL of a proxy")?;
+
+    Transport::new(variables.get("AWS_CA_BUNDLE"), proxies).context("AWS_CA_BUNDLE")
 }
 
 /// The address of a bucket in virtual-hosted style; `None` if the endpoint is an IP address, which has no subdomains.

@@ -28,7 +28,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_util::either::Either;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,8 +66,7 @@ impl Transport {
             }
         };
 
-        let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_safe_default_protocol_versions()?
+        let tls = mechi_pki::client_builder()
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Verifier::new(Arc::new(Roots(roots)))))
             .with_no_client_auth();

@@ -399,7 +399,7 @@ fn log_levels_are_read_in_zaps_spellings() {
 fn version_has_etcds_four_lines() {
     let Action::Print(text) = run(&["--version"]) else { panic!("not printed") };
     let lines: Vec<_> = text.lines().collect();
-    assert_eq!(lines[0], "etcd Version: 3.7.4");
+    assert_eq!(lines[0], "etcd Version: 3.7.5");
     assert_eq!(lines[1], concat!("Git SHA: mechi-", env!("CARGO_PKG_VERSION"), "+unknown"));
     assert!(lines[2].starts_with("Go Version: "));
     assert!(lines[3].starts_with("Go OS/Arch: linux/"));

@@ -161,7 +161,7 @@ fn free_ports(count: usize) -> Result<Vec<Ports>> {
     }
 
     let ports: Vec<u16> = ports.into_iter().collect();
-    Ok(ports.chunks_exact(2).map(|pair| Ports { client: pair[0], peer: pair[1] }).collect())
+    Ok(ports.as_chunks().0.iter().map(|&[client, peer]| Ports { client, peer }).collect())
 }
 
 fn read(path: &Path) -> Result<Option<String>> {

@@ -115,7 +115,7 @@ impl Identity {
             cluster_id: u64_at(CLUSTER_ID_OFFSET),
             member_id: u64_at(MEMBER_ID_OFFSET),
             token: String::from_utf8(token.to_vec()).context("its token is not text")?,
-            voters: ids.chunks_exact(8).map(|id| u64::from_le_bytes(id.try_into().expect("eight bytes"))).collect(),
+            voters: ids.as_chunks().0.iter().map(|id| u64::from_le_bytes(*id)).collect(),
         })
     }
 

@@ -46,7 +46,7 @@ impl OldFiles {
     pub(super) fn next_name(&self) -> PathBuf {
         let mut now = Timestamp::now();
         loop {
-            let time = now.to_zoned(self.zone.clone()).strftime(TIME_FORMAT).to_string();
+            let time = now.to_zoned_datetime(self.zone.clone()).strftime(TIME_FORMAT).to_string();
             let path = self.folder.join(format!("{}{time}{}", self.prefix, self.suffix));
             if !path.exists() {
                 return path;
@@ -66,7 +66,7 @@ impl OldFiles {
 
         let mut result = Ok(());
         for (newer_count, (time, files)) in (0..).zip(self.list()?.into_iter().rev()) {
-            let rotated_at = time.to_zoned(self.zone.clone()).map(|time| time.timestamp());
+            let rotated_at = time.to_zoned_datetime(self.zone.clone()).map(|time| time.timestamp());
             let is_too_old = oldest_kept.is_some_and(|oldest| rotated_at.is_ok_and(|rotated_at| rotated_at < oldest));
             let is_kept = newer_count < kept_max && !is_too_old;
 
@@ -165,7 +165,7 @@ mod tests {
     fn old(files: &OldFiles, ages: &[i64]) -> Vec<String> {
         let name = |age: &i64| {
             let time = Timestamp::now() - SignedDuration::from_hours(age * 24);
-            let time = time.to_zoned(files.zone.clone()).strftime(TIME_FORMAT).to_string();
+            let time = time.to_zoned_datetime(files.zone.clone()).strftime(TIME_FORMAT).to_string();
             let name = format!("{}{time}{}", files.prefix, files.suffix);
             fs::write(files.folder.join(&name), "old").unwrap();
             name

@@ -242,7 +242,7 @@ mod tests {
             "etcd_debugging_mvcc_keys_total 3",
             "mechi_quota_used_ratio 0.85",
             "etcd_debugging_server_alarms{alarm_type=\"NOSPACE\",server_id=\"a1\"} 1",
-            "etcd_server_version{server_version=\"3.7.4\"} 1",
+            "etcd_server_version{server_version=\"3.7.5\"} 1",
             "etcd_cluster_version{cluster_version=\"3.7\"} 1",
             "etcd_server_id{server_id=\"a1\"} 1",
             "etcd_server_feature_enabled{name=\"FastLeaseKeepAlive\",stage=\"BETA\"} 1",

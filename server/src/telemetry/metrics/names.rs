@@ -1,4 +1,4 @@
-//! Every metric's name, type, labels and buckets, as etcd 3.7.4 has them.
+//! Every metric's name, type, labels and buckets, as etcd 3.7.5 has them.
 //!
 //! Each field is named after its metric, and is documented by the metric's help text. A histogram's buckets are given
 //! as a pair such as `(0.001, 14)`: the first upper bound, and the number of buckets. Each bound is twice the previous

@@ -53,7 +53,7 @@ pub fn build(folder: &Path) -> Result<PathBuf> {
     std::fs::write(&source, SOURCE)?;
 
     let ran = Command::new("cc")
-        .args(["-O2", "-shared", "-fPIC", "-o"])
+        .args(["-std=c23", "-O2", "-shared", "-fPIC", "-o"])
         .arg(&library)
         .arg(&source)
         .arg("-ldl")

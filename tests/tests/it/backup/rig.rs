@@ -7,12 +7,12 @@ use mechi_proto::mechipb::{Predecessor, StateMeta};
 use mechi_server::storage::disk::RealDisk;
 use std::collections::BTreeMap;
 
-/// Describes a member of etcd 3.7.4.
+/// Describes a member of etcd 3.7.5.
 fn new_etcd(flags: &[&str]) -> Server {
     Server::newest(Kind::Etcd, &[&["--bcrypt-cost=4"], flags].concat())
 }
 
-/// Starts a cluster of one member of etcd 3.7.4.
+/// Starts a cluster of one member of etcd 3.7.5.
 pub(super) async fn start_etcd(flags: &[&str]) -> Server {
     let etcd = new_etcd(flags);
     restart(&etcd).await;

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tokio_rustls::rustls::{ClientConnection, RootCertStore, StreamOwned};
 
 pub(crate) const GOAWAY: u8 = 7;
 
@@ -54,7 +54,7 @@ impl Connection {
             Some(authority) => {
                 let mut roots = RootCertStore::empty();
                 roots.add(authority.der().into()).expect("a certificate");
-                let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+                let mut config = mechi_pki::client_builder().with_root_certificates(roots).with_no_client_auth();
                 config.alpn_protocols = vec![b"grpc-exp".to_vec(), b"h2".to_vec()];
                 let tls = ClientConnection::new(Arc::new(config), "127.0.0.1".try_into().expect("an address"));
                 Box::new(StreamOwned::new(tls.expect("a configuration"), tcp))

@@ -43,7 +43,7 @@ async fn health_checks_answer_as_kubernetes_expects() {
         http(&at, &format!("POST /health HTTP/1.1\r\nHost: {at}\r\nConnection: close\r\n\r\n")).expect("answers").0,
         405
     );
-    let version = ok("{\"etcdserver\":\"3.7.4\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}");
+    let version = ok("{\"etcdserver\":\"3.7.5\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}");
     assert_eq!(get(&at, "/version"), version);
 
     let mut client = server.client().await;
@@ -176,7 +176,7 @@ async fn all_metrics_of_etcds_mixin_exist() {
         "process_cpu_seconds_total",
         "os_fd_used",
         "os_fd_limit",
-        "etcd_server_version{server_version=\"3.7.4\"}",
+        "etcd_server_version{server_version=\"3.7.5\"}",
         "etcd_cluster_version{cluster_version=\"3.7\"}",
     ] {
         // On a fast machine, a clock that counts hundredths of a second may not have advanced yet.

@@ -1,4 +1,4 @@
-//! mechictl has the commands and flags of etcdctl 3.7.4, under both of its names.
+//! mechictl has the commands and flags of etcdctl 3.7.5, under both of its names.
 
 use super::script::Call;
 use super::{Tool, call, run_as, text};

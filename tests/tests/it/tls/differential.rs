@@ -1,4 +1,4 @@
-//! Mechi and etcd 3.7.4 judge the same certificates, as those of a client, of a member and of a server.
+//! Mechi and etcd 3.7.5 judge the same certificates, as those of a client, of a member and of a server.
 
 use super::cases::{Case, Member, keys, pki, run};
 use mechi_client::{Client, Tls};

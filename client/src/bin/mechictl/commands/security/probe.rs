@@ -10,9 +10,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::ResolvesClientCert;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::sign::CertifiedKey;
-use tokio_rustls::rustls::{ClientConfig, ProtocolVersion, SignatureScheme};
+use tokio_rustls::rustls::{ProtocolVersion, SignatureScheme};
 
 /// HTTP/2's first bytes and an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -68,12 +67,9 @@ pub(crate) async fn plain(address: &str, time_limit: Duration) -> io::Result<Pla
 pub(crate) async fn secure(address: &str, host: &str, time_limit: Duration) -> io::Result<Secure> {
     let stream = connect(address, time_limit).await?;
 
-    let provider = Arc::new(ring::default_provider());
-    let verifier = Arc::new(AnyServer::new(provider.clone()));
+    let verifier = Arc::new(AnyServer::new(Arc::new(mechi_pki::provider())));
     let resolver = Arc::new(NoCertificate::default());
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
+    let mut config = mechi_pki::client_builder()
         .dangerous()
         .with_custom_certificate_verifier(verifier.clone())
         .with_client_cert_resolver(resolver.clone());
