@@ -103,6 +103,34 @@ pub mod v0_3_0 {
     pub const TAKEN: Released = Released { archive: FOURTH, name: "taken", revision: 30, hash: 1_817_823_162 };
 }
 
+const FIFTH: &str = "released-9e4e45b3.tar.xz";
+
+/// The samples of release 0.4.0. Those that [`v0_3_0`] has, too, are as described there.
+pub mod v0_4_0 {
+    use super::{FIFTH, Released};
+
+    /// A single member.
+    pub const ONE: Released = Released { archive: FIFTH, name: "one", revision: 70, hash: 3_120_849_739 };
+
+    /// A file that `snapshot save` wrote of that member.
+    pub const SAVED: Released = Released { archive: FIFTH, name: "one.db", revision: 27, hash: 2_536_180_489 };
+
+    /// A folder with the directories of a cluster.
+    pub const THREE: Released = Released { archive: FIFTH, name: "three", revision: 30, hash: 357_349_337 };
+
+    /// A prepared directory of etcd.
+    pub const PREPARED: Released = Released { archive: FIFTH, name: "prepared", revision: 28, hash: 2_601_870_508 };
+
+    /// The same after its takeover.
+    pub const TAKEN: Released = Released { archive: FIFTH, name: "taken", revision: 30, hash: 2_490_367_876 };
+
+    /// A member without users, with dead records, two snapshots and a trimmed WAL. Only that has its last revisions.
+    pub const AGED: Released = Released { archive: FIFTH, name: "aged", revision: 164, hash: 285_965_473 };
+
+    /// The same, with its WAL in the item `aged-wal.log`.
+    pub const AGED_WAL: Released = Released { name: "aged-wal", ..AGED };
+}
+
 impl Released {
     /// Unpacks the directory to `to`, which must not exist.
     pub fn unpack(&self, to: &Path) -> Result<()> {

@@ -1,12 +1,12 @@
-//! The data directories, snapshot file and continuous backups that 0.2.0 and 0.3.0 wrote have the same content in
-//! this version. For those of older versions see `start.rs`.
+//! The data directories, snapshot file and continuous backups that 0.2.0 and later releases wrote have the same
+//! content in this version. For those of older versions see `start.rs`.
 
 use mechi_client::{Client, Get, Kind as Why};
 use mechi_harness::command;
 use mechi_harness::fixtures::config;
 use mechi_harness::oracle;
 use mechi_harness::process::{Server, start_all};
-use mechi_tests::released::{ONE, PEER_URL, Released, TAKEN, THREE, v0_3_0};
+use mechi_tests::released::{ONE, PEER_URL, Released, TAKEN, THREE, v0_3_0, v0_4_0};
 
 /// The revision and hash of `one.db`.
 const SAVED: (i64, u32) = (38, 366_582_128);
@@ -41,8 +41,8 @@ async fn single_members_of_0_2_0_open_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_members_of_0_3_0_open_whole_with_their_quota_rules() {
-    for sample in [v0_3_0::ONE, v0_3_0::TAKEN] {
+async fn single_members_of_later_releases_open_whole_with_their_quota_rules() {
+    for sample in [v0_3_0::ONE, v0_3_0::TAKEN, v0_4_0::ONE, v0_4_0::TAKEN] {
         let server = sample.member(&[]).started();
         let root = check(&server, (sample.revision, sample.hash), sample.name).await;
 
@@ -52,13 +52,31 @@ async fn single_members_of_0_3_0_open_whole_with_their_quota_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_etcd_that_0_3_0_has_prepared_is_taken_over_whole() {
-    let sample = v0_3_0::PREPARED;
-    let mut server = sample.member(&[]);
-    "default".clone_into(&mut server.name);
-    server.advertised_peer_url = Some(PEER_URL.to_owned());
+async fn an_etcd_that_a_release_has_prepared_is_taken_over_whole() {
+    for sample in [v0_3_0::PREPARED, v0_4_0::PREPARED] {
+        let mut server = sample.member(&[]);
+        "default".clone_into(&mut server.name);
+        server.advertised_peer_url = Some(PEER_URL.to_owned());
 
-    check(&server.started(), (sample.revision, sample.hash), sample.name).await;
+        check(&server.started(), (sample.revision, sample.hash), sample.name).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn aged_members_of_0_4_0_open_whole() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let wal = folder.path().join("wal");
+    v0_4_0::AGED_WAL.unpack_item("aged-wal.log", &wal).expect("unpacks");
+    let wal_flag = format!("--wal-dir={}", wal.display());
+
+    for (sample, flags) in [(v0_4_0::AGED, &[][..]), (v0_4_0::AGED_WAL, &[wal_flag.as_str()])] {
+        let server = sample.member(flags).started();
+        let client = Client::connect(config([server.endpoint()])).await.expect(sample.name);
+
+        client.get("any").await.expect("the WAL is applied");
+        let found = client.hash_kv(0).await.expect(sample.name);
+        assert_eq!((found.hash_revision, found.hash), (sample.revision, sample.hash), "{}", sample.name);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,6 +87,11 @@ async fn three_members_of_0_2_0_open_whole_at_new_addresses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn three_members_of_0_3_0_open_whole_at_new_addresses() {
     check_three_members(v0_3_0::THREE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_of_0_4_0_open_whole_at_new_addresses() {
+    check_three_members(v0_4_0::THREE).await;
 }
 
 async fn check_three_members(sample: Released) {
@@ -97,14 +120,19 @@ async fn the_snapshot_and_the_backups_of_0_2_0_are_restored_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_snapshot_and_the_backups_of_0_3_0_are_restored_whole() {
+async fn the_snapshots_and_the_backups_of_later_releases_are_restored_whole() {
     let content = |sample: Released| (sample.revision, sample.hash);
-    let restores = [
-        ("snapshot restore one.db", content(v0_3_0::SAVED)),
-        ("backup restore backup-plain", content(v0_3_0::ONE)),
-        ("backup restore backup-encrypted --key-file backup.key", content(v0_3_0::THREE)),
-    ];
-    check_restores(v0_3_0::ONE, &restores).await;
+
+    for (saved, one, three) in
+        [(v0_3_0::SAVED, v0_3_0::ONE, v0_3_0::THREE), (v0_4_0::SAVED, v0_4_0::ONE, v0_4_0::THREE)]
+    {
+        let restores = [
+            ("snapshot restore one.db", content(saved)),
+            ("backup restore backup-plain", content(one)),
+            ("backup restore backup-encrypted --key-file backup.key", content(three)),
+        ];
+        check_restores(one, &restores).await;
+    }
 }
 
 /// Runs each command of mechictl on the files in this sample's archive, and checks the revision and hash that result.

@@ -82,8 +82,20 @@ async fn a_cluster_of_22d1609_is_upgraded_and_goes_back_one_member_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_cluster_of_0_3_0_is_upgraded_and_goes_back_one_member_at_a_time() {
-    let Some(released) = oracle::released_mechi("69c1b31d") else { return };
+async fn a_running_cluster_of_0_4_0_is_upgraded_and_goes_back_one_member_at_a_time() {
+    upgrade_and_go_back("9e4e45b3").await;
+}
+
+mod long {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_running_cluster_of_0_3_0_is_upgraded_and_goes_back_one_member_at_a_time() {
+        super::upgrade_and_go_back("69c1b31d").await;
+    }
+}
+
+/// Takes a cluster of a release with this version's feature level to this version, back, and forth again.
+async fn upgrade_and_go_back(release: &str) {
+    let Some(released) = oracle::released_mechi(release) else { return };
     let flags = [&NO_ELECTIONS[..], &["--snapshot-log-bytes=1MiB"]].concat();
     let mut cluster = Cluster::direct(Kind::Mechi, Some(&released), 3, &flags).expect("the old version starts");
     mechictl(&cluster, "quota set /jobs/ --keys=1");
