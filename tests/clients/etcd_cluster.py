@@ -22,7 +22,9 @@ USERS += ["role grant-permission app readwrite /app/ --prefix", "user grant-role
 def issue(home: Path, name: str, subject: str, key: str = P256, more: str = "") -> None:
     """Makes NAME.crt and NAME.key for 127.0.0.1, signed by the CA in `home`; or that CA."""
     line = f"openssl req -x509 -nodes -newkey {key} -subj {subject} -keyout {name}.key -out {name}.crt {more}"
-    if name != "ca":
+    if name == "ca":
+        line += " -addext keyUsage=critical,keyCertSign,cRLSign"
+    else:
         line += " -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"
     subprocess.run(line.split(), cwd=home, check=True, capture_output=True)
 

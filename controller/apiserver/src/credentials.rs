@@ -76,7 +76,8 @@ impl SharedKeys {
             .map_err(|_| anyhow!("the system gives no random numbers"))?
             .expose();
 
-        let ca_key = KeyPair::generate()?;
+        // Certificates that this key signs name their algorithm as ECDSA with SHA-256, so it must be of P-256.
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let ca_certificate = ca_parameters().self_signed(&ca_key)?.pem();
         Ok(Self { token_key: BASE64_STANDARD.encode(token_key), ca_key: ca_key.serialize_pem(), ca_certificate })
     }
@@ -113,7 +114,7 @@ impl SharedKeys {
         parameters.extended_key_usages = vec![usage];
         parameters.use_authority_key_identifier_extension = true;
 
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = parameters.signed_by(&key, &Issuer::new(ca_parameters(), self.ca_key()?))?;
         parse_chain_and_key(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
     }

@@ -287,7 +287,7 @@ fn add_warnings(call: &Call, headers: &mut HeaderMap) {
     let warnings = call.warnings.lock().expect("no thread panics while it has the lock");
     for warning in warnings.iter() {
         let escaped = warning.replace('\\', "\\\\").replace('"', "\\\"").replace(char::is_control, " ");
-        if let Ok(value) = HeaderValue::try_from(format!("299 - \"{escaped}\"")) {
+        if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{escaped}\"").as_bytes()) {
             headers.append(WARNING, value);
         }
     }

@@ -84,7 +84,7 @@ async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: 
         parameters.distinguished_name.push(attribute.clone(), *value);
     }
 
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let request = json!({
         "metadata": {"generateName": "node-"},
         "spec": {

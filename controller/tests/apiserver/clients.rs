@@ -7,7 +7,12 @@ use serde_json::{Value, json};
 async fn warnings(client: &Client, method: &str, path: &str, media_type: &str, body: &str) -> Vec<String> {
     let response = client.exchange(method, path, media_type, body.to_owned()).await;
     assert!(response.status().is_success(), "{response:?}");
-    response.headers().get_all("warning").iter().map(|text| text.to_str().unwrap().replace('\\', "")).collect()
+    response
+        .headers()
+        .get_all("warning")
+        .iter()
+        .map(|text| str::from_utf8(text.as_bytes()).unwrap().replace('\\', ""))
+        .collect()
 }
 
 #[tokio::test]
@@ -38,6 +43,9 @@ async fn a_duplicate_field_is_refused_warned_of_or_ignored_as_the_client_asks() 
         assert_eq!(warnings(&client, method, &path("Warn"), media_type, &body).await, [format!("299 - \"{finding}\"")]);
         assert_eq!(warnings(&client, method, &path("Ignore"), media_type, &body).await, [""; 0]);
     }
+
+    let (path, body) = (format!("{MAPS}?dryRun=All"), r#"{"metadata": {"name": "b"}, "größe": 1}"#);
+    assert_eq!(warnings(&client, "POST", &path, "application/json", body).await, [r#"299 - "unknown field "größe"""#]);
 }
 
 #[tokio::test]

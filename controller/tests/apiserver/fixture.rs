@@ -57,7 +57,7 @@ impl Client {
     ) -> Response<Bytes> {
         let mut request = Request::builder().method(method).uri(path).header("content-type", media_type);
         for (name, value) in &self.headers {
-            request = request.header(*name, value);
+            request = request.header(*name, value.as_bytes());
         }
         let request = request.header("authorization", format!("Bearer {}", self.token));
         let (head, body) = self.api.handle(request.body(body.into()).unwrap()).await.into_parts();

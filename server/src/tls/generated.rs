@@ -47,7 +47,7 @@ fn make(wanted: &Generated) -> Result<PemPair, rcgen::Error> {
     params.not_before = at(now.saturating_sub(DAY_SECONDS));
     params.not_after = at(now + u64::from(wanted.years) * 365 * DAY_SECONDS);
 
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     Ok(PemPair { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 

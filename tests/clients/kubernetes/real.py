@@ -47,7 +47,7 @@ def control_plane(home: Path, store_flags: str, elects: bool = False, controller
     """It has the custom resource Widget. Both programs must still run at the end."""
     port = reserve_port()
     new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-    script = f"""{new} -subj /CN=ca -keyout ca.key -out ca.crt &&
+    script = f"""{new} -subj /CN=ca -keyout ca.key -out ca.crt -addext keyUsage=critical,keyCertSign,cRLSign &&
         {new} -subj /O=system:masters/CN=admin -keyout apiserver.key -out apiserver.crt -CA ca.crt -CAkey ca.key \
         -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
     subprocess.run(script, shell=True, cwd=home, check=True, capture_output=True)

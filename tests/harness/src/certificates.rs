@@ -63,7 +63,10 @@ impl Authority {
     pub fn until(name: &str, year: i32) -> Self {
         let mut params = params(Wanted { name, hosts: &[], years: (1980, year) });
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("it signs itself"))
+        Self(
+            CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+                .expect("it signs itself"),
+        )
     }
 
     /// Its certificate in PEM.
@@ -90,7 +93,7 @@ impl Authority {
         params.serial_number = Some(SerialNumber::from(serial));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let certificate = params.signed_by(&key, &self.0).expect("it signs");
         Made { certificate: certificate.pem(), key: key.serialize_pem(), der: certificate.der().to_vec(), serial }
     }

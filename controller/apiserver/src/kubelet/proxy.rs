@@ -243,7 +243,7 @@ fn forwarded_response(answer: Answer, permit: OwnedSemaphorePermit, own_path: &s
     // A redirect to a path of the destination has to lead through the proxy again.
     let location = header(&head.headers, "location");
     if location.starts_with('/') && !location.starts_with("//") {
-        let location = HeaderValue::try_from(format!("{own_path}{location}")).map_err(Status::internal)?;
+        let location = HeaderValue::from_bytes(format!("{own_path}{location}").as_bytes()).map_err(Status::internal)?;
         response.headers_mut().insert("location", location);
     }
     Ok(response)

@@ -140,7 +140,7 @@ fn add(root: &Path, kind: Kind, name: &str, hosts: &[Host], period: Period) -> R
     let mut until = period.until;
     for &role in kind.roles() {
         let authority = authorities.signer_of(role);
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         contents.push((format!("{}.crt", role.file()), authority.sign(role, name, hosts, period, &key)?));
         contents.push((format!("{}.key", role.file()), key.serialize_pem()));
         until = until.min(authority.certificate.period.until);

@@ -158,7 +158,7 @@ fn reissue(authority: &Authority, file: &CertificateFile) -> Result<Change> {
     // it too.
     let key_path = file.path.with_extension("key");
     let pem = if key_path.try_exists()? {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let pem = authority.sign_again(&old, file.role, &key)?;
         // Write the key first. If a crash follows, the certificate is still the old one, so repeating the step replaces
         // both files.

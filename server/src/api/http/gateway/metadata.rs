@@ -23,7 +23,7 @@ pub(super) fn from_headers(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
 
     if let Some(token) = token_in_subprotocols(headers).or_else(|| token_in_cookie(headers))
-        && let Ok(token) = HeaderValue::from_str(token.trim())
+        && let Ok(token) = HeaderValue::from_bytes(token.trim().as_bytes())
     {
         metadata.insert(header::AUTHORIZATION, token);
     }
