@@ -59,6 +59,3 @@ pub use world::faults::Fault;
 pub use mechi_core as tested_core;
 #[cfg(feature = "mutants")]
 pub use mechi_mutants as tested_core;
-// No feature can turn a dependency off, and Cargo warns of one that is not named.
-#[cfg(feature = "mutants")]
-use mechi_core as _;

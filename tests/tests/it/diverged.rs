@@ -86,8 +86,8 @@ async fn a_diverged_member_is_rebuilt_once_then_stops() {
         assert_eq!(value(&cluster, n).await, "right", "member {n}");
     }
     assert_eq!(others.iter().map(|n| kept_stores(&cluster, *n).len()).sum::<usize>(), 0, "the others were right");
-    for n in 0..3 {
-        let mut client = cluster.members[n].client().await;
+    for member in &cluster.members {
+        let mut client = member.client().await;
         let alarms = client.alarms().await.expect("answers");
         assert!(alarms.is_empty(), "no alarm: the majority was right: {alarms:?}");
     }

@@ -40,7 +40,7 @@ async fn the_header_of_a_hash_under_load_has_the_hashed_revision() {
     let (server, mut client) = Server::mechi(&[]).connected().await;
     let mut writer = server.client().await;
     let write = async {
-        for n in 0.. {
+        for n in 0..u32::MAX {
             writer.put(format!("{}", n % 5_000), vec![b'v'; 100]).await.expect("puts");
         }
     };

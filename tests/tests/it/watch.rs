@@ -141,7 +141,7 @@ async fn a_large_txn_is_fragmented_on_request() {
     let big = |byte: u8| (0..40).map(move |n| put_op(format!("f/{n:02}"), vec![byte; 35_000])).collect();
     let fragmented = pb::WatchCreateRequest { prev_kv: true, fragment: true, start_revision: 3, ..prefix("f/") };
     let whole = pb::WatchCreateRequest { fragment: false, ..fragmented.clone() };
-    for byte in [b'1', b'2'] {
+    for byte in *b"12" {
         client.kv.txn(pb::TxnRequest { success: big(byte), ..Default::default() }).await.expect("puts");
     }
     let mut watching = Watching::on(&mut client, fragmented).await;
