@@ -326,12 +326,13 @@ async fn wait_for_break_reason(break_reason: &mut watch::Receiver<Option<String>
     Option::clone(&reason)
 }
 
-/// Whether the server has reset the stream with REFUSED_STREAM, which promises that it did not process the request.
+/// Whether the server has ended the stream or the connection with REFUSED_STREAM, which promises that it did not
+/// process the request.
 fn is_refused_stream(error: &hyper::Error) -> bool {
     use std::error::Error;
 
     let Some(cause) = error.source().and_then(|source| source.downcast_ref::<h2::Error>()) else {
         return false;
     };
-    cause.is_reset() && cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM)
+    cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM)
 }

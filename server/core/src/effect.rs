@@ -82,6 +82,8 @@ pub enum Effect {
     },
     /// Leadership changed, as this member sees it.
     Role(Role),
+    /// This member cannot keep up, and turns its clients away (`true`), or serves them again (`false`).
+    SteppedOut(bool),
     /// This leader transfers leadership, because its disk is slow or hangs.
     SlowDisk {
         /// The next leader.

@@ -174,6 +174,15 @@ pub const FAILOVER_ROUNDS_MAX: u32 = 8;
 /// The longest pause, in election timeouts, between two handover attempts of a leader that is set to avoid leadership.
 pub const HANDOVER_PAUSE_TIMEOUTS_MAX: u64 = 16;
 
+/// How many milliseconds a follower may be behind its leader before it steps out.
+pub const LAG_MS: u64 = 3_000;
+
+/// The same in election timeouts. The longer of the two holds.
+pub const LAG_ELECTION_TIMEOUTS: u64 = 3;
+
+/// A member that has stepped out returns if it hears no leader for so many times that long.
+pub const UNJUDGED_PATIENCES: u64 = 5;
+
 /// The threshold for a single write: a leader's write to its WAL is slow if it takes this many milliseconds or more.
 pub const SLOW_WRITE_MS: u64 = 100;
 

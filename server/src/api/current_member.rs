@@ -28,6 +28,7 @@ use mechi_proto::etcdserverpb as pb;
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tower::ServiceExt;
 
 /// The time between two checks whether the last call has ended.
@@ -37,6 +38,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Default)]
 pub struct CurrentMember {
     state: Arc<RwLock<State>>,
+    /// Why clients are turned away, if they are. It outlasts a reopening, which is how such a member often catches up.
+    stepped_out: watch::Sender<Option<Arc<str>>>,
 }
 
 #[derive(Default)]
@@ -102,6 +105,17 @@ impl CurrentMember {
     /// Serves clients from now on.
     pub fn serve(&self, server: Server) {
         self.state.write().server = Some(Arc::new(server));
+    }
+
+    /// Turns clients away for this reason, or with `None` serves them again. Returns whether it was otherwise before.
+    pub fn set_stepped_out(&self, why: Option<Arc<str>>) -> bool {
+        let is_out = why.is_some();
+        self.stepped_out.send_replace(why).is_some() != is_out
+    }
+
+    /// A channel with the reason why clients are turned away, if they are.
+    pub fn stepped_out(&self) -> watch::Receiver<Option<Arc<str>>> {
+        self.stepped_out.subscribe()
     }
 
     /// Removes the member, so that new calls are refused, and waits up to `timeout` for the open calls. Returns whether

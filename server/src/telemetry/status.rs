@@ -25,6 +25,20 @@ pub struct Status {
     pub hung_disk: Option<String>,
     /// Whether the member refuses growth because its own disk is full.
     pub is_disk_full: bool,
+    /// Whether the member turns its clients away, because it cannot keep up.
+    pub is_stepped_out: bool,
     /// The replicated alarms, and NOSPACE for this member while it refuses growth because of its own full disk.
     pub alarms: Vec<pb::AlarmMember>,
+}
+
+impl Status {
+    /// A sentence that says why the member has stepped out; `None` if it has not.
+    pub fn why_stepped_out(&self) -> Option<String> {
+        let cause = match &self.hung_disk {
+            Some(hang) => hang,
+            None if self.is_disk_full => "its disk is full",
+            None => "it is behind its leader: its disk, its processor or its link to the leader is too slow",
+        };
+        self.is_stepped_out.then(|| format!("this member has stepped out, so use another one: {cause}"))
+    }
 }

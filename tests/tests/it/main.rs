@@ -12,6 +12,7 @@ mod fsync;
 mod memory;
 mod sizing;
 mod slow_disk;
+mod step_out;
 mod small_memory;
 mod many_restarts;
 mod under_load;

@@ -33,6 +33,7 @@ impl Node {
             self.tick_throttled();
             self.tick_successors();
             self.tick_room();
+            self.tick_standing();
             self.tick_raft();
             self.redraw_timeout();
         }
@@ -83,6 +84,8 @@ impl Node {
     /// This member forgets the leader at once, so that it grants pre-votes to others. If the leader is alive after all,
     /// its next heartbeat restores it.
     pub(crate) fn connection_broke(&mut self, member: MemberId) {
+        self.note_lost(member);
+
         let raft = &mut self.raw.raft;
         let is_from_leader = raft.leader_id != INVALID_ID && raft.leader_id == member.0;
         if raft.state == StateRole::Follower && is_from_leader {

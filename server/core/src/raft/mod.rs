@@ -16,6 +16,7 @@
 //! | `elections`, `timeout`, `failover` | decide when this member campaigns |
 //! | `successor`, `slow_disk` | decide when a leader hands over, and to which member |
 //! | `throttle`, `disk_room` | slow down or refuse appends that the disks cannot take |
+//! | `step_out` | decides when a member that cannot keep up turns its clients away |
 //! | `outdated_data` | stops a member that has lost what it acknowledged |
 
 mod config;
@@ -34,6 +35,7 @@ mod successor;
 mod slow_disk;
 mod throttle;
 mod disk_room;
+mod step_out;
 
 pub use config::ReplicaConfig;
 pub use convert::{decode_change, encode_change};
@@ -57,6 +59,7 @@ use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use read_index::Reads;
 use ready::Writes;
 use slow_disk::SlowDisk;
+use step_out::Standing;
 use successor::Successors;
 use throttle::Throttle;
 use timeout::Clock;
@@ -97,6 +100,7 @@ pub(crate) struct Node {
     /// The ticks for which this leader has been throttled without a break.
     throttled_ticks: usize,
     rooms: Rooms,
+    standing: Standing,
 }
 
 impl Node {
@@ -137,6 +141,7 @@ impl Node {
             throttle: Throttle::default(),
             throttled_ticks: 0,
             rooms: Rooms::default(),
+            standing: Standing::default(),
             config,
         };
 
@@ -250,6 +255,7 @@ impl Node {
     /// Tells raft that a message to `member` was lost.
     pub(crate) fn unreachable(&mut self, member: MemberId) {
         self.raw.report_unreachable(member.0);
+        self.note_lost(member);
     }
 
     /// Tells raft that the writes up to `ticket` are durable.
@@ -307,6 +313,7 @@ impl Node {
         // Add this member's own information to the outgoing messages, before they are encoded.
         self.mark_avoidance();
         self.attach_room_reports();
+        self.attach_standing();
 
         let first_new = effects.len();
         let outcome = self.writes.handle(&mut self.raw, effects);

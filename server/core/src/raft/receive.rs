@@ -5,6 +5,7 @@
 
 use super::Node;
 use crate::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_NUMBER_MAX};
+use crate::types::MemberId;
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -18,6 +19,7 @@ impl Node {
         let Some(message) = self.decode_message(encoded) else { return };
         let kind = message.get_msg_type();
 
+        self.note_heard(MemberId(message.from));
         self.note_avoidance(&message);
         if self.ignores_message(&message) {
             return;
@@ -42,6 +44,7 @@ impl Node {
 
         // Read the information that the sender has added in fields which raft does not use.
         self.read_room(&message);
+        self.read_standing(&message);
         if kind == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term {
             self.replicated = message.index;
         }

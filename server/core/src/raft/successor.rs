@@ -29,6 +29,8 @@ const AVOIDING_PRIORITY: i64 = -1;
 pub(super) struct Successors {
     /// The other members whose last message said that they avoid leadership.
     avoiding: BTreeSet<MemberId>,
+    /// The other voters from which nothing has come since their connection ended.
+    lost: BTreeSet<MemberId>,
     /// The commit index at the last tick.
     committed_at_tick: Index,
     /// The commit index one tick before that. A voter that has this entry has caught up.
@@ -62,7 +64,8 @@ impl Node {
     fn best_successor(&self) -> Option<MemberId> {
         // raft clears `recent_active` for all members at each quorum check. Right after one, the other criteria decide.
         let merit = |(voter, progress): &(MemberId, &Progress)| {
-            (progress.recent_active, self.is_ready_to_lead(*voter, progress), progress.matched, *voter)
+            let is_connected = !self.successors.lost.contains(voter);
+            (is_connected, progress.recent_active, self.is_ready_to_lead(*voter, progress), progress.matched, *voter)
         };
         self.other_voters().max_by_key(merit).map(|(voter, _)| voter)
     }
@@ -77,6 +80,19 @@ impl Node {
         // On a new leader, `matched` is 0 for each voter that has not responded yet, so require at least 1.
         let has_caught_up = progress.matched >= self.successors.caught_up_index.max(1);
         has_caught_up && !self.avoids_leadership(voter) && !self.is_short_follower(voter)
+    }
+
+    /// Notes that a connection or a message to `member` was lost. raft would count it as active for up to an election
+    /// timeout.
+    pub(super) fn note_lost(&mut self, member: MemberId) {
+        if self.members.conf.is_voter(member) {
+            self.successors.lost.insert(member);
+        }
+    }
+
+    /// Notes that a message has come from `member`.
+    pub(super) fn note_heard(&mut self, member: MemberId) {
+        self.successors.lost.remove(&member);
     }
 
     /// Whether another member has said that it avoids leadership.
@@ -118,6 +134,7 @@ impl Node {
         successors.caught_up_index = successors.committed_at_tick;
         successors.committed_at_tick = self.raw.raft.raft_log.committed;
         successors.avoiding.retain(|member| self.members.conf.is_voter(*member));
+        successors.lost.retain(|member| self.members.conf.is_voter(*member));
 
         if !self.config.avoids_leadership || self.raw.raft.state != StateRole::Leader {
             successors.attempts = 0;

@@ -41,6 +41,9 @@ pub(crate) struct Member {
     base: (Index, Term),
     /// Its disk finishes nothing.
     stalled: bool,
+    /// Whether it has stepped out.
+    #[allow(dead_code, reason = "only some tests ask")]
+    pub(crate) is_out: bool,
 }
 
 /// The cluster under test.
@@ -123,6 +126,7 @@ impl Net {
             boot,
             base,
             stalled: false,
+            is_out: false,
         }
     }
 
@@ -336,6 +340,7 @@ impl Net {
             Effect::RefuseBatch { to, boot, number, .. } => self.refused.push((to.0, boot, number)),
             Effect::Persist { ticket, records, sync } => member.writes.push_back((ticket, records, sync)),
             Effect::Apply(entries) => member.committed.extend(entries),
+            Effect::SteppedOut(is_out) => member.is_out = is_out,
             Effect::Role(role) if role.kind == RoleKind::Leader => {
                 self.leaders.insert(role.term, id);
             }
@@ -488,6 +493,7 @@ fn show(effect: &Effect) -> String {
             format!("hand over to {to}: {own_ms} ms, the others {others_ms} ms")
         }
         Effect::LeaderLacks { committed } => format!("stop: the leader lacks entries up to {committed}"),
+        Effect::SteppedOut(is_out) => if *is_out { "step out" } else { "return" }.to_owned(),
         Effect::BuildSnapshot => "build a snapshot".to_owned(),
         Effect::SendSnapshot { to, index, term, keeps_reserves } => {
             let waiver = if *keeps_reserves { "" } else { ", at the cost of its reserves" };

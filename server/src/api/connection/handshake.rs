@@ -99,40 +99,53 @@ async fn greet_with_tls(io: Rewound<Socket>, remote: Remote, tls: &Arc<Tls>) -> 
 }
 
 /// Tells a client in its own protocol why it is not served. Returns the reason as an error.
-async fn refuse(mut io: impl AsyncRead + AsyncWrite + Unpin, protocol: Protocol, reason: &str) -> io::Error {
+async fn refuse(io: impl AsyncRead + AsyncWrite + Unpin, protocol: Protocol, reason: &str) -> io::Error {
     let response = match protocol {
-        Protocol::Http2 => http2_refusal(reason),
+        Protocol::Http2 => {
+            let mut frames = Vec::new();
+            put_frame(&mut frames, SETTINGS, 0, 0, &[]);
+            [frames, goaway(Reason::INADEQUATE_SECURITY, reason)].concat()
+        }
         _ => http1_refusal(reason),
     };
 
+    send_and_close(io, &response).await;
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+/// Tells a client of HTTP/2 that none of its requests is processed, and why.
+///
+/// It gets no SETTINGS frame. gRPC's libraries would take that for a working connection, and send calls through it.
+pub async fn turn_away(io: impl AsyncRead + AsyncWrite + Unpin, reason: &str) {
+    send_and_close(io, &goaway(Reason::REFUSED_STREAM, reason)).await;
+}
+
+async fn send_and_close(mut io: impl AsyncRead + AsyncWrite + Unpin, response: &[u8]) {
     let sending = async {
-        io.write_all(&response).await?;
+        io.write_all(response).await?;
         io.shutdown().await?;
         // Closing with unread bytes would send a TCP reset, which may overtake the response.
         tokio::io::copy(&mut io, &mut tokio::io::sink()).await
     };
     // The client may never read, or never close.
     let _ = timeout(FAREWELL_TIMEOUT, sending).await;
-
-    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 fn http1_refusal(reason: &str) -> Vec<u8> {
     format!("HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n{reason}\n").into()
 }
 
-/// An empty SETTINGS frame, and a GOAWAY frame with the beginning of `reason` (RFC 9113, 6.5 and 6.8).
-fn http2_refusal(reason: &str) -> Vec<u8> {
+/// A GOAWAY frame that leaves all streams unprocessed, with the beginning of `reason` (RFC 9113, 6.8).
+fn goaway(code: Reason, reason: &str) -> Vec<u8> {
     const GOAWAY: u8 = 7;
     const REASON_BYTES: usize = 200;
 
     let last_stream = 0_u32;
-    let mut goaway = last_stream.to_be_bytes().to_vec();
-    goaway.extend(u32::from(Reason::INADEQUATE_SECURITY).to_be_bytes());
-    goaway.extend(reason.bytes().take(REASON_BYTES));
+    let mut payload = last_stream.to_be_bytes().to_vec();
+    payload.extend(u32::from(code).to_be_bytes());
+    payload.extend(reason.bytes().take(REASON_BYTES));
 
-    let mut frames = Vec::new();
-    put_frame(&mut frames, SETTINGS, 0, 0, &[]);
-    put_frame(&mut frames, GOAWAY, 0, 0, &goaway);
-    frames
+    let mut frame = Vec::new();
+    put_frame(&mut frame, GOAWAY, 0, 0, &payload);
+    frame
 }

@@ -16,6 +16,7 @@ use crate::config::limits::{
 };
 use axum::Router;
 use axum::body::Body;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::Request;
 use http_body_util::BodyExt;
@@ -45,6 +46,11 @@ impl Upgrades {
     }
 }
 
+/// In the extensions of a response, ends an HTTP/1 connection instead of sending it. Clients such as Patroni move to
+/// another member only if their connection fails.
+#[derive(Clone, Copy)]
+pub struct HangUp;
+
 /// Serves an HTTP/1 connection. When `shutdown` turns true, it finishes the current request and ends.
 pub(super) async fn http1(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -64,7 +70,9 @@ pub(super) async fn http1(
         request.extensions_mut().insert(upgrades.clone());
         request.extensions_mut().insert(outbox_for_requests.clone());
         let request = request.map(|body| clear_backlog_on_read(body, backlog.clone()));
-        call_router(router.clone(), remote.clone(), request)
+        call_router(router.clone(), remote.clone(), request).map(|Ok(response)| {
+            if response.extensions().get::<HangUp>().is_some() { Err("the route has hung up") } else { Ok(response) }
+        })
     });
     let mut connection = Box::pin(http1_builder().serve_connection(TokioIo::new(io), service).with_upgrades());
 

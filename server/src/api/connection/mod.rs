@@ -39,9 +39,9 @@ mod dispatch;
 mod accept;
 
 pub use accept::serve;
-pub use handshake::Security;
+pub use handshake::{Security, turn_away};
 pub use http1_input::Backlog;
-pub use hyper_server::Upgrades;
+pub use hyper_server::{HangUp, Upgrades};
 pub use refusals::Ended;
 pub use remote::Remote;
 pub use service::{Error, Handlers, Http2, Limits};

@@ -63,8 +63,8 @@ use axum::Router;
 use bytes::Bytes;
 use call::Call;
 use frame::Body;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::request::Parts;
@@ -113,6 +113,11 @@ impl Service {
         Self { current, calls: metrics.grpc.clone(), scheduler: Scheduler::new(&metrics.mechi), http_routes: None }
     }
 
+    /// Why the member turns its clients away, if it does.
+    pub fn why_stepped_out(&self) -> Option<Arc<str>> {
+        self.current.stepped_out().borrow().clone()
+    }
+
     /// Whether `metadata` contains a token that identifies a user. Always false while authentication is disabled.
     ///
     /// # Errors
@@ -137,6 +142,7 @@ impl Http2 for Service {
         limits: Limits,
         shutdown: tokio::sync::watch::Receiver<bool>,
     ) -> impl Future<Output = Result<(), connection::Error>> + Send {
+        let mut stepped_out = self.current.stepped_out();
         let http_routes = self.http_routes.map(|router| HttpRoutes { router, remote: remote.clone() });
         let metrics = self.calls.client();
         let origin = Arc::new(Origin::new(remote.clone(), self.scheduler));
@@ -144,10 +150,18 @@ impl Http2 for Service {
 
         let open = move |request, respond| connection.open(request, respond);
         async move {
+            let why_out = stepped_out.borrow().clone();
+            if let Some(why) = why_out {
+                Box::pin(connection::turn_away(io, &why)).await;
+                return Ok(());
+            }
+
             tokio::select! {
                 biased;
                 () = origin.too_many_abandoned() => Err("too many calls were left unfinished".into()),
                 served = origin.outbox.unless_shed(streams::serve(io, remote, open, limits, shutdown)) => served,
+                // The connection is dropped as if the process had ended, which every client library can deal with.
+                Ok(()) = stepped_out.wait_for(Option::is_some).map_ok(drop) => Ok(()),
             }
         }
     }

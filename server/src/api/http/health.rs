@@ -138,13 +138,14 @@ async fn check_health(member: &Member, excluded_alarms: &[&str], consistency: Co
     check_read(member, consistency).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
-/// Reads one key. Fails without trying if the disk hangs. A linearizable read also fails until clients are served.
+/// Reads one key. Fails without trying if the disk hangs. A linearizable read also fails unless clients are served.
 async fn check_read(member: &Member, consistency: Consistency) -> Result<(), String> {
-    if let Some(reason) = (member.status)().hung_disk {
+    let status = (member.status)();
+    let is_serializable = consistency == Consistency::Serializable;
+    if let Some(reason) = status.why_stepped_out().filter(|_| !is_serializable).or(status.hung_disk) {
         return Err(reason);
     }
 
-    let is_serializable = consistency == Consistency::Serializable;
     (member.read)(is_serializable).await.map_err(|error| match error {
         Error::Stopped if (member.is_starting)() => STARTING.into(),
         error => error.to_string(),

@@ -58,6 +58,7 @@ pub struct DriverHandle {
     last_token: Arc<AtomicU64>,
     role: watch::Receiver<Role>,
     leader_lost: watch::Receiver<Option<Instant>>,
+    stepped_out: watch::Receiver<bool>,
     has_had_leader: Arc<AtomicBool>,
     request_timeout: Duration,
     gauges: Arc<Gauges>,
@@ -77,6 +78,7 @@ pub struct DriverQueue {
     pub(super) gauges: Arc<Gauges>,
     role: watch::Sender<Role>,
     leader_lost: watch::Sender<Option<Instant>>,
+    pub(super) stepped_out: watch::Sender<bool>,
     has_had_leader: Arc<AtomicBool>,
 }
 
@@ -88,6 +90,7 @@ pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, Driv
         gauges: Arc::default(),
         role: watch::Sender::new(Role::default()),
         leader_lost: watch::Sender::new(Some(Instant::now())),
+        stepped_out: watch::Sender::new(false),
         has_had_leader: Arc::default(),
     };
     let handle = DriverHandle {
@@ -97,6 +100,7 @@ pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, Driv
         last_token: Arc::default(),
         role: queue.role.subscribe(),
         leader_lost: queue.leader_lost.subscribe(),
+        stepped_out: queue.stepped_out.subscribe(),
         has_had_leader: queue.has_had_leader.clone(),
         request_timeout,
         gauges: queue.gauges.clone(),
@@ -255,6 +259,11 @@ impl DriverHandle {
     /// A channel with the time since which this member has had no leader; `None` while it has a leader.
     pub fn leader_lost(&self) -> watch::Receiver<Option<Instant>> {
         self.leader_lost.clone()
+    }
+
+    /// A channel that says whether this member has stepped out, because it cannot keep up.
+    pub fn stepped_out(&self) -> watch::Receiver<bool> {
+        self.stepped_out.clone()
     }
 
     /// Ends the driver: all waiting clients are answered with `Stopped`, and the apply thread ends after its last

@@ -287,6 +287,7 @@ impl DriverWorker {
                 tracing::info!(member = %id, ?kind, term, leader, settled, "leadership changed");
                 queue.set_role(role);
             }
+            Effect::SteppedOut(is_out) => queue.stepped_out.send_modify(|was_out| *was_out = is_out),
             Effect::SlowDisk { to, own_ms, others_ms } => slow_disk(to, own_ms, others_ms),
             Effect::LessorActive(term) => tracing::info!(term, "this member decides when leases end"),
             Effect::BuildSnapshot => build_snapshot(),

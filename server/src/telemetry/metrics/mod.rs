@@ -167,6 +167,7 @@ impl Metrics {
         let ratio = if status.quota > 0 { status.db_size_in_use as f64 / status.quota as f64 } else { 0.0 };
         self.mechi.quota_used_ratio.set(ratio);
         self.mechi.disk_full.set(i64::from(status.is_disk_full));
+        self.mechi.stepped_out.set(i64::from(status.is_stepped_out));
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.mechi.clock_seconds.set(now.as_secs_f64());

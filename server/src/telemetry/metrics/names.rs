@@ -164,6 +164,7 @@ metrics! {
         clock_seconds: Gauge =
             Gauge::new("mechi_clock_seconds", "Unix time at the scrape, by the member's clock.").expect(WELL_FORMED);
         disk_full: IntGauge = gauge("mechi_disk_full", "1 while the member refuses growth because its disk is full.");
+        stepped_out: IntGauge = gauge("mechi_stepped_out", "1 while the member turns clients away because it cannot keep up.");
         build_info: IntGaugeVec = gauges("mechi_build_info", "1, with Mechi's version and commit.", &["version", "commit"]);
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
         refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);

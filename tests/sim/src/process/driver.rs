@@ -79,7 +79,7 @@ impl Process {
             Effect::Diverged { index } => outputs.push(Output::Diverged(index)),
             Effect::RefuseBatch { to, why, .. } => return Err(format!("a batch of {to} is refused: {why}")),
             Effect::LeaderLacks { committed } => return Err(format!("R12: a leader lacks entry {committed}")),
-            Effect::LessorActive(_) | Effect::SlowDisk { .. } => {}
+            Effect::LessorActive(_) | Effect::SlowDisk { .. } | Effect::SteppedOut(_) => {}
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ pub use paths::requests;
 pub use request::to_protobuf;
 
 use crate::admission::response_budget::Outbox;
-use crate::api::connection::{Ended, Remote, Upgrades};
+use crate::api::connection::{Ended, HangUp, Remote, Upgrades};
 use crate::api::grpc;
 use crate::config::Config;
 use crate::config::limits::HTTP1_READ_BYTES;
@@ -75,6 +75,10 @@ async fn serve(
     Extension(outbox): Extension<Arc<Outbox>>,
     request: Request,
 ) -> Result<Response, Refusal> {
+    if let Some(why) = gateway.grpc.why_stepped_out() {
+        return Ok((Extension(HangUp), Refusal::from(Status::unavailable(&*why))).into_response());
+    }
+
     let (mut head, body) = request.into_parts();
     let metadata = metadata::from_headers(&head.headers);
     origin::check(&gateway, &head, &metadata, &remote).await?;

@@ -131,6 +131,10 @@ impl Visit {
         self.figure(|status| status.is_learner.into(), "etcd_server_is_learner") != 0
     }
 
+    pub(super) fn is_stepped_out(&self) -> bool {
+        self.metric("mechi_stepped_out").is_some_and(|value| value > 0.0)
+    }
+
     pub(super) fn applied_index(&self) -> u64 {
         self.figure(|status| status.raft_applied_index, "etcd_server_proposals_applied_total")
     }

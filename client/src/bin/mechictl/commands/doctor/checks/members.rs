@@ -236,7 +236,11 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
     }
 
     let why = error.as_ref().map_or_else(|| "no response".to_owned(), ToString::to_string);
-    let mut text = format!("{name} knows a leader, but serves no read in time ({why})");
+    let mut text = if visit.is_stepped_out() {
+        format!("{name} cannot keep up, and has stepped out: its clients use the other members")
+    } else {
+        format!("{name} knows a leader, but serves no read in time ({why})")
+    };
     if survey.lag_of(visit) > 0 {
         text.push_str(&format!(". It is {} entries behind", survey.lag_of(visit)));
     }

@@ -54,8 +54,9 @@ pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
 
 fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
     let machine = [survey.name_at(visit)];
+    let effect = if visit.is_stepped_out() { "has stepped out" } else { "refuses puts with NOSPACE" };
     let text = format!(
-        "the disk of {} is full, so that member refuses puts with NOSPACE. Its data has {}",
+        "the disk of {} is full, so that member {effect}. Its data has {}",
         machine[0],
         bytes(visit.live_bytes())
     );
