@@ -3,10 +3,10 @@
 //! A member above its quota raises the alarm NOSPACE. The alarm is replicated: until an operator disarms it, every
 //! member refuses such requests.
 //!
-//! Since the alarm stops the whole cluster, no temporary condition of one member may raise it:
+//! Since the alarm stops the whole cluster, only a quota that the operator has set may raise it:
 //!
-//! - A member whose disk is almost full refuses such requests without an alarm, since other programs may free the space
-//!   again. The other members go on, unless a quorum is short of space; the core handles that case.
+//! - The default quota only reports how much the disk holds. A member whose disk is almost full refuses such requests
+//!   without an alarm. The other members go on, unless a quorum is short of space; the core handles that case.
 //! - A member that catches up may pass through an old state above the quota. So it first waits for a read index, and
 //!   then checks the quota again.
 
@@ -28,12 +28,6 @@ use tokio::sync::Notify;
 
 /// The pause before a failed proposal of the alarm is repeated, for example while there is no leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
-
-/// The smallest default quota.
-const DEFAULT_QUOTA_BYTES_MIN: u64 = 64 << 20;
-
-/// The default quota on a file system that reports no size. It equals etcd's default.
-const FALLBACK_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Checks requests that need more space; cheap to clone.
 #[derive(Clone)]
@@ -88,17 +82,21 @@ impl QuotaGuard {
         }))
     }
 
-    /// Returns the current quota in bytes, or 0 if there is none. The default quota changes when the file system is
-    /// resized.
+    /// The bytes of live data that this member can hold, by its quota or else by the size of its disk; 0 if there is no
+    /// limit.
     pub fn bytes(&self) -> u64 {
+        if self.0.quota == Quota::FromDisk {
+            self.0.space.total_bytes().map_or(0, capacity)
+        } else {
+            self.alarm_bytes()
+        }
+    }
+
+    /// The bytes of live data above which this member raises the alarm; 0 if it never does.
+    pub fn alarm_bytes(&self) -> u64 {
         match self.0.quota {
-            Quota::Unlimited => 0,
             Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
-            Quota::FromDisk => self
-                .0
-                .space
-                .total_bytes()
-                .map_or(FALLBACK_QUOTA_BYTES, |total| capacity(total).max(DEFAULT_QUOTA_BYTES_MIN)),
+            Quota::FromDisk | Quota::Unlimited => 0,
         }
     }
 
@@ -135,7 +133,7 @@ impl QuotaGuard {
         }
 
         let guard = &*self.0;
-        let quota = self.bytes();
+        let quota = self.alarm_bytes();
         let exceeds_quota = |usage: Usage| quota != 0 && usage.live_bytes.saturating_add(cost) > quota;
 
         // Taking the state's lock could make this thread wait for apply, so first check the values that apply has
@@ -171,7 +169,6 @@ impl QuotaGuard {
     pub async fn guard_applied(self, driver: DriverHandle, progress: Arc<Progress>) {
         loop {
             progress.quota_exceeded.notified().await;
-            progress.quota.store(self.bytes(), Relaxed);
 
             let extra_bytes = 0;
             while self.is_alarm_due(extra_bytes) {
@@ -191,7 +188,7 @@ impl QuotaGuard {
     /// Whether `cost` more bytes exceed the quota, and no NOSPACE is raised.
     fn is_alarm_due(&self, cost: u64) -> bool {
         let usage = self.usage();
-        !usage.is_alarmed && usage.live_bytes.saturating_add(cost) > self.bytes()
+        !usage.is_alarmed && usage.live_bytes.saturating_add(cost) > self.alarm_bytes()
     }
 
     /// Raises this member's NOSPACE if it is due. Returns false if the attempt has failed, or another one is under way.

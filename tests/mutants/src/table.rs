@@ -521,13 +521,12 @@ pub const TABLE: &[Mutant] = &[
         &[Operator(&["is_large: true", "full disk"], &["O4", "O9"])],
         &[always(
             "server/src/member/quota.rs",
-            "            Quota::FromDisk =>",
+            "            Quota::FromDisk | Quota::Unlimited =>",
             "Quota::FromDisk if ACTIVE && {
                 static WAS_FULL: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-                let is_low = |free: u64| free < 3 * DEFAULT_QUOTA_BYTES_MIN;
-                *WAS_FULL.get_or_init(|| self.0.space.measure().data.is_some_and(is_low))
-            } => DEFAULT_QUOTA_BYTES_MIN,
-            Quota::FromDisk =>",
+                *WAS_FULL.get_or_init(|| self.0.space.measure().data.is_some_and(|free| free < 192 << 20))
+            } => 64 << 20,
+            Quota::FromDisk | Quota::Unlimited =>",
         )],
     ),
     mutant(

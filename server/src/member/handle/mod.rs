@@ -124,7 +124,7 @@ impl MemberHandle {
     ///
     /// Outside of a tokio runtime.
     pub fn new(inner: Inner) -> Self {
-        inner.progress.quota.store(inner.quota.bytes(), Relaxed);
+        inner.progress.quota.store(inner.quota.alarm_bytes(), Relaxed);
         let guard_quota = inner.quota.clone().guard_applied(inner.driver.clone(), inner.progress.clone());
         let mut stopping = inner.stopping.clone();
 
@@ -521,6 +521,7 @@ impl MemberHandle {
             keys: mvcc.live_keys(),
             hung_disk: self.0.disk_health.hang(),
             is_disk_full: self.0.quota.is_disk_short(),
+            is_stepped_out: *self.driver().stepped_out().borrow(),
             alarms,
         }
     }

@@ -144,12 +144,12 @@ async fn deleting_a_scattered_part_of_the_data_frees_a_disk_that_another_program
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_without_a_size_sets_no_limit_and_gets_etcds_quota() {
+async fn a_disk_without_a_size_sets_no_limit() {
     let mut server = Server::mechi(&[]);
     let _disk = server.on_small_disk(0);
     let server = server.started();
     assert_eq!(fill(&server, 100).await.len(), 100);
-    assert_eq!(metric(&server.endpoint(), "etcd_server_quota_backend_bytes"), Some(f64::from(2_u32 << 30)));
+    assert_eq!(metric(&server.endpoint(), "etcd_server_quota_backend_bytes"), Some(0.0));
 
     server.restart();
     check(&server, &Vec::from_iter(0..100)).await;
