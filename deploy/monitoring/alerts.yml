@@ -108,6 +108,13 @@ groups:
         annotations:
           summary: "Watchers of {{ $labels.instance }} stay behind, and hold its memory. `mechictl top` names their clients."
           page: docs/operate/inspect.md
+      - alert: MechiSteppedOut
+        expr: mechi_stepped_out{job="mechi"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot keep up, and turns its clients away. Run `mechictl doctor`."
+          page: docs/operate/failover.md
       - alert: MechiSlowWalDisk
         expr: mechi_wal_disk_slow{job="mechi"} > 0
         for: 1m
@@ -230,13 +237,12 @@ groups:
           page: docs/operate/certificates.md
       - alert: MechiClientCertificateExpires
         # Two weeks ahead, or in the last fifth of a shorter life.
-        expr: min by (name) (mechi_client_certificate_expiration_timestamp_seconds{job="mechi"} - time()
+        expr: min (mechi_client_certificate_expiration_timestamp_seconds{job="mechi"} - time()
           - clamp_max(mechi_client_certificate_lifetime_seconds{job="mechi"} / 5, 1209600)) < 0
         for: 0m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of the client {{ $labels.name }} expires soon, or has expired. Run
-            `mechictl doctor`."
+          summary: "A client's certificate expires soon, or has expired. Run `mechictl doctor`."
           page: docs/operate/certificates.md
       - alert: MechiLogLinesDropped
         expr: rate(mechi_log_lines_dropped_total{job="mechi"}[5m]) > 0

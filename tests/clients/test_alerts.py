@@ -24,8 +24,9 @@ REFUSALS = "mechi_prefix_quota_refusals_total{mode="
 PEER = "etcd_network_active_peers{Remote="
 CPU = "process_cpu_seconds_total{"
 CERTIFICATE = "mechi_certificate_expiration_timestamp_seconds{"
-CLIENT_CERTIFICATE = "mechi_client_certificate_expiration_timestamp_seconds{name="
-CLIENT_LIFETIME = "mechi_client_certificate_lifetime_seconds{name="
+# A member has one such series. The label lets the test try a yearly and a daily certificate on the same member.
+CLIENT_CERTIFICATE = "mechi_client_certificate_expiration_timestamp_seconds{case="
+CLIENT_LIFETIME = "mechi_client_certificate_lifetime_seconds{case="
 
 # A series without its closing brace, its first value, and what it gains in a minute.
 HEALTHY = {
@@ -55,6 +56,7 @@ HEALTHY = {
     REFUSALS + '"enforce"': (4, 0),
     REFUSALS + '"report"': (0, 60),
     "mechi_wal_disk_slow{": (0, 0),
+    "mechi_stepped_out{": (0, 0),
     "mechi_slow_disk_handovers_total{": (0, 0),
     "mechi_repaired_from_peers_timestamp_seconds{": (-1e9, 0),
     "mechi_damaged_files_total{": (0, 0),
@@ -128,6 +130,7 @@ CASES = {
     "a prefix grows": (goes_on("mechi_prefix_quota_used_ratio{", 0.004), ["PrefixQuotaNearlyFull warning quotas"]),
     "a rule refuses": (goes_on(REFUSALS + '"enforce"', 1), ["PrefixQuotaRefuses warning quotas"]),
     "fsyncs are slow": (goes_on(FSYNCS + '"0.064"', 500), ["SlowDisk warning slow-disk"]),
+    "a member steps out": (goes_on("mechi_stepped_out{", value=1), ["SteppedOut warning failover"]),
     "the disk stalls": (goes_on("mechi_wal_disk_slow{", value=1), ["SlowWalDisk warning slow-disk"]),
     "a leader gives up": (goes_on("mechi_slow_disk_handovers_total{", value=1), ["SlowDiskHandover warning slow-disk"]),
     "a member repairs itself": (

@@ -106,3 +106,14 @@ pub(crate) fn without_leading_zeros(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]
 }
+
+/// Encodes one element.
+pub(crate) fn encode(tag: u8, content: &[u8]) -> Vec<u8> {
+    let length = content.len().to_be_bytes();
+    let length = without_leading_zeros(&length);
+    if content.len() < 0x80 {
+        [&[tag, content.len() as u8], content].concat()
+    } else {
+        [&[tag, 0x80 | length.len() as u8], length, content].concat()
+    }
+}

@@ -116,6 +116,12 @@ pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
     PrivateKey::parse(&block.der)
 }
 
+/// Reads the first private key like [`private_key`], and returns it as the DER of PKCS #8.
+pub fn pkcs8(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let key = private_key(bytes)?;
+    Ok(key.in_pkcs8(&find(bytes, &[PRIVATE_KEY], "private key")?[0].der))
+}
+
 /// Reads the first public key, either from a key block or from a certificate.
 pub fn public_key(bytes: &[u8]) -> Result<PublicKey, String> {
     let der = &find(bytes, &[PUBLIC_KEY, CERTIFICATE], "public key")?[0].der;

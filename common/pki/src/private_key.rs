@@ -93,6 +93,21 @@ impl PrivateKey {
         }
     }
 
+    /// Wraps `der`, from which this key was parsed, in PKCS #8, unless it has that format.
+    pub(crate) fn in_pkcs8(&self, der: &[u8]) -> Vec<u8> {
+        let mut fields = Reader::new(der).enter(SEQUENCE).expect("the key was parsed from it");
+        let _version = fields.take(INTEGER);
+
+        let algorithm = match &self.public {
+            _ if fields.peek_tag() == Some(SEQUENCE) => return der.to_vec(),
+            PublicKey::Ecdsa(curve, _) => [der::encode(OID, ECDSA), der::encode(OID, curve.oid())],
+            _ => [der::encode(OID, RSA), der::encode(der::NULL, &[])],
+        };
+        let fields =
+            [der::encode(INTEGER, &[0]), der::encode(SEQUENCE, &algorithm.concat()), der::encode(OCTET_STRING, der)];
+        der::encode(SEQUENCE, &fields.concat())
+    }
+
     fn new(public: PublicKey, signer: Signer) -> Self {
         Self { public, signer: Box::new(signer) }
     }

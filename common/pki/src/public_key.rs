@@ -74,11 +74,14 @@ pub enum Algorithm {
 
 impl Curve {
     pub(crate) fn from_oid(oid: &[u8]) -> Option<Self> {
-        match oid {
-            b"\x2a\x86\x48\xce\x3d\x03\x01\x07" => Some(Self::P256),
-            b"\x2b\x81\x04\x00\x22" => Some(Self::P384),
-            b"\x2b\x81\x04\x00\x23" => Some(Self::P521),
-            _ => None,
+        [Self::P256, Self::P384, Self::P521].into_iter().find(|curve| curve.oid() == oid)
+    }
+
+    pub(crate) fn oid(self) -> &'static [u8] {
+        match self {
+            Self::P256 => b"\x2a\x86\x48\xce\x3d\x03\x01\x07",
+            Self::P384 => b"\x2b\x81\x04\x00\x22",
+            Self::P521 => b"\x2b\x81\x04\x00\x23",
         }
     }
 

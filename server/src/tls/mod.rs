@@ -223,7 +223,8 @@ impl Tls {
             let is_listed = |der: &CertificateDer<'_>| {
                 Certificate::parse(der).ok().is_none_or(|parsed| setup.rules.is_revoked(&parsed))
             };
-            !setup.rules.revoked.is_empty() && chain.iter().any(is_listed)
+            let has_list = !setup.rules.revoked.read().is_empty();
+            has_list && chain.iter().any(is_listed)
         };
         self.current.subscribe().wait_for(is_revoked).await.expect("`self` holds the sender");
     }

@@ -2,12 +2,14 @@
 //!
 //! An operator replaces the files one after the other, and one member after the other. No handshake may fail meanwhile:
 //! - Files are read only when two polls have seen the same content.
-//! - Until all files that belong together have been replaced, the previous versions stay in use.
+//! - Until all files that belong together have been replaced, the previous versions stay in use. Only a
+//!   revocation takes effect at once.
 //! - A CA that was removed from its file stays trusted for a while, since other members may still use certificates that
 //!   it signed.
 
+use super::clients::Validity;
 use super::setup::Setup;
-use super::{Tls, format_time, generated, now, warning_horizon};
+use super::{Tls, files, format_time, generated, now, warning_horizon};
 use crate::limits::{CERTIFICATE_WARNING, CERTIFICATE_WARNING_PAUSE, FORMER_CA_TIME, TLS_POLL_INTERVAL};
 use crate::telemetry::metrics::certificates::Expiry;
 use mechi_pki::Certificate;
@@ -16,6 +18,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::spawn_blocking;
+
+/// The alert rules and `mechictl doctor` report a client's certificate so long before it expires.
+const ALERT_SECONDS: i64 = 14 * 24 * 60 * 60;
 
 /// Polls the files until the future is dropped.
 pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
@@ -48,7 +53,7 @@ struct Watched {
     former: Vec<FormerCa>,
     /// The time of the last warning that a certificate in the files is about to expire.
     last_warning: Option<Instant>,
-    /// The clients that have gauges, each with the time of the last warning about it.
+    /// The clients whose certificates are in use, each with the time of the last warning about it.
     clients: BTreeMap<String, Option<Instant>>,
 }
 
@@ -109,6 +114,7 @@ impl Watched {
             Ok(setup) => setup,
             Err((_, error)) => {
                 tracing::warn!(error, "new TLS files cannot be used: the former ones stay in use");
+                self.add_revocations();
                 return;
             }
         };
@@ -119,6 +125,16 @@ impl Watched {
         self.former = former;
         self.tls.current.send_replace(Arc::new(setup));
         self.tls.warn_of_refusals();
+    }
+
+    /// Adds the revocation list to the setup in use, since a revocation must not wait until all other files are usable.
+    fn add_revocations(&self) {
+        let Some(file) = &self.tls.settings.revoked else { return };
+        let Ok(listed) = files::load(file, files::revoked) else { return };
+
+        // This also wakes the open connections, which then check their certificates.
+        self.tls.current.send_modify(|setup| setup.rules.revoked.write().extend(listed));
+        tracing::info!(flag = file.flag, "took the revocation list into use");
     }
 
     /// Replaces a generated certificate before it expires.
@@ -168,17 +184,13 @@ impl Watched {
         let now = now();
         let in_use = certificates.first_to_expire(now);
 
-        for name in self.clients.keys().filter(|name| !in_use.contains_key(*name)) {
-            // An error only says that the gauge is gone already.
-            let _ = expiry.clients.remove_label_values(&[name]);
-            let _ = expiry.client_lifetimes.remove_label_values(&[name]);
-        }
         self.clients.retain(|name, _| in_use.contains_key(name));
 
-        for (name, validity) in in_use {
-            expiry.clients.with_label_values(&[&name]).set(validity.end);
-            expiry.client_lifetimes.with_label_values(&[&name]).set(validity.lifetime_seconds());
+        // Anyone may read the metrics, so they name no client. They show the certificate whose alert is due first.
+        let alert_time = |validity: &&Validity| validity.end - ALERT_SECONDS.min(validity.lifetime_seconds() / 5);
+        expiry.set_client(in_use.values().min_by_key(alert_time).map(|due| (due.end, due.lifetime_seconds())));
 
+        for (name, validity) in in_use {
             // Warn about a short-lived certificate only in the last fifth of its lifetime. Automatic tools renew it
             // before then.
             let notice_seconds = (CERTIFICATE_WARNING.as_secs() as i64).min(validity.lifetime_seconds() / 5);
@@ -201,7 +213,7 @@ impl Tls {
 
         let mut sum = DefaultHasher::new();
         for file in files.chain(&settings.authorities).chain(&settings.revoked).chain(&settings.ca_key) {
-            super::files::read(&file.path).hash(&mut sum);
+            files::read(&file.path).hash(&mut sum);
         }
         sum.finish()
     }

@@ -14,7 +14,7 @@ pub(super) struct Rules {
     /// The trusted CAs. Without them no client is asked for a certificate, and any certificate is accepted from a
     /// member that we dial. Connections are then encrypted, but not authenticated.
     pub(super) roots: Option<RwLock<Roots>>,
-    pub(super) revoked: Revoked,
+    pub(super) revoked: RwLock<Revoked>,
     /// The allowed common names; all are allowed if it is empty.
     pub(super) common_names: Vec<String>,
     /// The allowed host names; all are allowed if it is empty.
@@ -60,6 +60,7 @@ impl Rules {
     }
 
     pub(super) fn is_revoked(&self, certificate: &Certificate) -> bool {
-        self.revoked.contains(&CertificateId { issuer: certificate.issuer.clone(), serial: certificate.serial.clone() })
+        let id = CertificateId { issuer: certificate.issuer.clone(), serial: certificate.serial.clone() };
+        self.revoked.read().contains(&id)
     }
 }

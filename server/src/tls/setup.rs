@@ -251,6 +251,6 @@ fn rules(settings: &Settings, roots: Option<Roots>) -> Result<Rules, Fault> {
         Some(file) => files::load(file, files::revoked)?,
         None => files::Revoked::new(),
     };
-    let roots = roots.map(RwLock::new);
+    let (roots, revoked) = (roots.map(RwLock::new), RwLock::new(revoked));
     Ok(Rules { roots, revoked, common_names: settings.common_names.clone(), host_names: settings.host_names.clone() })
 }

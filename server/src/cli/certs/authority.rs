@@ -117,7 +117,7 @@ impl Ca {
 
     /// Makes a new CA; returns its files with their contents.
     fn create(self, period: Period) -> Result<[(&'static str, String); 2]> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = ca_certificate(self.name(), period)?.self_signed(&key)?;
         Ok([(self.file(), certificate.pem()), (self.key_file(), key.serialize_pem())])
     }
@@ -236,17 +236,24 @@ impl Authority {
         period: Period,
         key: &impl PublicKeyData,
     ) -> Result<String> {
+        self.issue(&role.certificate(name, hosts, period)?, key)
+    }
+
+    fn issue(&self, params: &rcgen::CertificateParams, key: &impl PublicKeyData) -> Result<String> {
         if self.certificate.period.ends_within(0) {
             bail!("{} has expired: `mechi certs renew` renews it", self.path.display());
         }
-        let params = role.certificate(name, hosts, period)?;
         Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 
     /// Issues a certificate for `key` with the same name, hosts and length of validity as `old`, starting now.
+    ///
+    /// It keeps the serial number, by which a revocation list names it. A revoked holder thus stays revoked.
     pub(super) fn sign_again(&self, old: &Certificate, role: Role, key: &impl PublicKeyData) -> Result<String> {
         let name = old.common_name.as_deref().unwrap_or_default();
-        self.sign(role, name, &old.hosts, old.period.renewed(), key)
+        let mut params = role.certificate(name, &old.hosts, old.period.renewed())?;
+        params.serial_number = Some(old.serial.clone());
+        self.issue(&params, key)
     }
 
     /// Renews the CA's own certificate with the same length of validity. The key and the name do not change, so issued

@@ -66,6 +66,7 @@ pub(crate) struct Certificate {
     pub(crate) hosts: Vec<Host>,
     pub(crate) period: Period,
     pub(crate) is_ca: bool,
+    pub(crate) serial: SerialNumber,
     /// The public key with its algorithm, as DER.
     pub(crate) public_key: Vec<u8>,
 }
@@ -108,6 +109,7 @@ impl Certificate {
             hosts,
             period,
             is_ca: parsed.is_ca(),
+            serial: SerialNumber::from_slice(parsed.raw_serial()),
             public_key: parsed.public_key().raw.to_vec(),
             der: pem.contents.clone(),
         })
@@ -206,8 +208,7 @@ fn base_params(subject: DistinguishedName, period: Period) -> Result<Certificate
     params.not_before = time(period.from);
     params.not_after = time(period.until);
 
-    // Use a random serial number, because no two certificates of a CA may share one. The default is derived from the
-    // key, which does not change when a certificate is renewed.
+    // Use a random serial number. The default is derived from the key, which a member's certificates may share.
     let random = || RandomState::new().build_hasher().finish();
     let mut serial = [random().to_be_bytes(), random().to_be_bytes()].concat();
     // The number must be positive, and may have no leading zeros.

@@ -1,6 +1,6 @@
 //! Writes certificates and keys: all files of a folder at once, and single files atomically.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use rcgen::KeyPair;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -96,12 +96,16 @@ pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
         file => file.with_context(|| format!("open {shown}"))?,
     };
 
-    if file.metadata()?.permissions().mode() & 0o077 != 0 {
+    // The group may read it: Kubernetes gives a pod its secrets in that way.
+    if file.metadata()?.permissions().mode() & 0o007 != 0 {
         bail!("other users can read the key {shown}: `chmod 600 {shown}`");
     }
 
     let pem = std::io::read_to_string(file).with_context(|| format!("read {shown}"))?;
-    KeyPair::from_pem(&pem).with_context(|| format!("{shown} is damaged"))
+    let pkcs8 =
+        mechi_pki::file::pkcs8(pem.as_bytes()).map_err(|why| anyhow!("{shown} is damaged or unusable: {why}"))?;
+    KeyPair::try_from(pkcs8)
+        .with_context(|| format!("{shown} has a kind of key with which Mechi cannot sign certificates"))
 }
 
 /// A hidden temporary path in the same folder as `path`.

@@ -286,7 +286,7 @@ fn connect_as_app(site: &Site) {
 
 pub(super) const CLIENT_CERTIFICATE_EXPIRES: Trouble = Trouble {
     cause: "client-certificate",
-    words: r#"the client \"app\" expires"#,
+    words: "the certificate of a client expires",
     stage: |site| {
         site.certs(360, "add-client app");
         connect_as_app(site);

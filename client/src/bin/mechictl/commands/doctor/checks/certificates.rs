@@ -22,7 +22,7 @@ enum Holder {
     Own(&'static str),
     /// A member. Holds its name, and the flag that names the certificate's file.
     Member(String, String),
-    /// Another client's common name.
+    /// Another client. Holds the name of the member that it uses.
     Client(String),
 }
 
@@ -31,7 +31,7 @@ impl KnownCertificate {
         match &self.holder {
             Holder::Own(flag) => format!("this client's --{flag}"),
             Holder::Member(name, flag) => format!("--{flag} of {name}"),
-            Holder::Client(name) => format!("that of the client {name:?}"),
+            Holder::Client(name) => format!("that of a client of {name}"),
         }
     }
 }
@@ -79,28 +79,18 @@ fn expiry_by_flag(visit: &Visit) -> Vec<(&str, i64)> {
 }
 
 fn other_clients(survey: &Survey) -> Vec<KnownCertificate> {
-    let mut end_and_lifetime_by_name = BTreeMap::<&str, (i64, i64)>::new();
+    let own_end = survey.own_certificate.as_ref().map(|own| own.not_after);
 
+    let mut by_end = BTreeMap::new();
     for visit in &survey.visits {
-        for end in visit.samples("mechi_client_certificate_expiration_timestamp_seconds") {
-            let name = end.label("name");
-            let mut lifetimes = visit.samples("mechi_client_certificate_lifetime_seconds");
-            let Some(lifetime) = lifetimes.find(|lifetime| lifetime.label("name") == name) else { continue };
+        let Some(end) = visit.metric("mechi_client_certificate_expiration_timestamp_seconds") else { continue };
+        let Some(lifetime) = visit.metric("mechi_client_certificate_lifetime_seconds") else { continue };
 
-            let found = (end.value as i64, lifetime.value as i64);
-            let earliest = end_and_lifetime_by_name.entry(name).or_insert(found);
-            *earliest = found.min(*earliest);
-        }
+        let (end, notice_seconds) = (end as i64, notice_seconds(lifetime as i64));
+        let holder = Holder::Client(survey.name_at(visit));
+        by_end.entry(end).or_insert(KnownCertificate { holder, end, notice_seconds });
     }
-
-    let own = survey.own_certificate.as_ref().map(|own| (own.common_name.as_str(), own.not_after));
-    let others = end_and_lifetime_by_name.into_iter().filter(|(name, (end, _))| own != Some((*name, *end)));
-    let known = |(name, (end, lifetime)): (&str, (i64, i64))| KnownCertificate {
-        holder: Holder::Client(name.to_owned()),
-        end,
-        notice_seconds: notice_seconds(lifetime),
-    };
-    others.map(known).collect()
+    by_end.into_values().filter(|known| Some(known.end) != own_end).collect()
 }
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
@@ -121,8 +111,10 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
                 findings.push(finding.advise("If this client has a copy of that file, replace it with the new one"));
             }
             Holder::Client(name) => {
-                let text =
-                    format!("the certificate of the client {name:?} {when}. Its next connection after that fails");
+                let text = format!(
+                    "the certificate of a client {when}. Its next connection after that fails. The log of {name} has \
+                     its name, in the line `a client's certificate expires soon`"
+                );
                 let finding = with_renewal_advice(survey, Finding::new(severity, Cause::ClientCertificate, text));
                 findings.push(finding.advise("Copy the new file to that client, and restart it so that it reconnects"));
             }
