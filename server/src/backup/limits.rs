@@ -133,3 +133,6 @@ pub(super) const REQUEST_DISORDER_MS_MAX: i64 = 1_000;
 
 /// The tolerance for the time in an object's name, which may be earlier than the times of the object's entries.
 pub(super) const POINT_DISORDER_MS_MAX: i64 = 120_000;
+
+/// How long before their expiry temporary credentials are replaced.
+pub(super) const CREDENTIALS_MARGIN: Duration = Duration::from_mins(5);

@@ -2,8 +2,9 @@
 //!
 //! The crate object_store finds the credentials, signs the requests, and parses the responses. The rest is here:
 //! `settings` configures it, `transport` sends its requests, `xml` checks the responses before object_store reads them,
-//! and `retry` repeats a request that has failed.
+//! `retry` repeats a request that has failed, and `container` fetches one kind of credentials.
 
+mod container;
 mod retry;
 mod settings;
 mod transport;
@@ -17,7 +18,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutPayload};
 use parking_lot::Mutex;
-use retry::Retry;
+use retry::{Retry, Transient};
 use settings::Client;
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -110,8 +111,8 @@ impl Bucket {
                 max_keys: page_size,
                 ..Default::default()
             };
-            let page =
-                self.run(|| self.client.store.list_paginated(prefix.as_deref(), options())).map_err(flatten_error)?;
+            let list = || async { self.client.store().list_paginated(prefix.as_deref(), options()).await };
+            let page = self.run(list).map_err(flatten_error)?;
 
             // An empty page counts too, so that a server cannot send such pages for ever.
             name_count += (page.result.common_prefixes.len() + page.result.objects.len()).max(1);
@@ -132,18 +133,24 @@ impl Bucket {
     /// Runs `request` to completion, and retries it after transient failures.
     fn run<T, F: Future<Output = Result<T, Error>>>(&self, request: impl Fn() -> F) -> Result<T, Error> {
         let runtime = self.runtime.as_ref().expect("it is there until the drop");
-        self.retry.run(|| runtime.block_on(request()))
+        self.retry.run(|| {
+            let result = runtime.block_on(request());
+            if result.as_ref().is_err_and(|error| matches!(retry::transient(error), Some(Transient::Expired(_)))) {
+                self.client.forget_credentials()?;
+            }
+            result
+        })
     }
 
     async fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
-        match self.client.store.get(path).await {
+        match self.client.store().get(path).await {
             Err(error) if is_missing(&error) => Ok(None),
             object => Ok(Some(object?.bytes().await?.into())),
         }
     }
 
     async fn delete(&self, path: &Path) -> Result<(), Error> {
-        match self.client.store.delete(path).await {
+        match self.client.store().delete(path).await {
             Err(error) if is_missing(&error) => Ok(()),
             deleted => deleted,
         }
@@ -153,9 +160,10 @@ impl Bucket {
 impl Objects for Bucket {
     fn put(&self, path: &str, bytes: Vec<u8>) -> Result<()> {
         let path = self.path(path)?;
-        let store = self.client.store_for_upload(&bytes)?;
+        let md5 = settings::content_md5(&bytes)?;
         let payload = PutPayload::from(bytes);
-        self.run(|| store.put(&path, payload.clone())).map(drop).map_err(flatten_error)
+        let put = || async { self.client.store_for_upload(&md5)?.put(&path, payload.clone()).await };
+        self.run(put).map(drop).map_err(flatten_error)
     }
 
     fn get(&self, path: &str) -> Result<Option<Vec<u8>>> {

@@ -26,12 +26,16 @@ pub(super) enum Transient {
     /// The response breaks the protocol. If it does so again, the server lacks a feature, and waiting does not help.
     #[error("{0}")]
     Invalid(&'static str),
+    /// The credentials have expired earlier than their issuer has said, or than this machine's clock says.
+    #[error("{0}")]
+    Expired(String),
 }
 
 /// Whether this HTTP status and S3 error code mean that the client should retry later.
 pub(super) fn is_busy(status: StatusCode, code: Option<&str>) -> bool {
     match status.as_u16() {
-        400 => code == Some("RequestTimeout"),
+        // The last two are from STS.
+        400 => matches!(code, Some("RequestTimeout" | "Throttling" | "IDPCommunicationError")),
         408 | 409 | 429 => true,
         // A retry cannot help if the server lacks a feature (501), the HTTP version (505), or space (507).
         501 | 505 | 507 => false,
@@ -84,6 +88,7 @@ impl Retry {
         match (self.user, cause) {
             (User::Command, Transient::Busy(_)) => waited < COMMAND_WAIT_MAX,
             (User::Command, Transient::Unanswered(_)) if self.has_succeeded.load(Relaxed) => waited < COMMAND_WAIT_MAX,
+            (_, Transient::Expired(_)) => retries == 0,
             (User::Member, Transient::Busy(_)) => waited < SILENCE_MAX,
             (_, Transient::Unanswered(_) | Transient::Invalid(_)) => waited < SILENCE_MAX && retries < RETRIES_MAX,
         }
@@ -105,7 +110,7 @@ impl Retry {
 }
 
 /// Finds the [`Transient`] among the causes of an error.
-fn transient(error: &object_store::Error) -> Option<&Transient> {
+pub(super) fn transient(error: &object_store::Error) -> Option<&Transient> {
     let outermost: &(dyn Error + 'static) = error;
     std::iter::successors(Some(outermost), |&error| error.source()).find_map(|error| error.downcast_ref())
 }

@@ -1,16 +1,19 @@
 //! The `AWS_` variables, read as AWS's SDKs read them.
 
+use super::container::Container;
 use super::transport::{Transport, is_local};
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use http::{HeaderMap, Uri};
+use http::{HeaderMap, HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use md5::{Digest, Md5};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::{ClientOptions, RetryConfig};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// The variables with the address of S3; the first one that is set counts.
 const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
@@ -18,12 +21,14 @@ const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS
 /// The variables with the address of STS; the first one that is set counts.
 const STS_ENDPOINTS: [&str; 2] = ["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"];
 
-/// The variables of each source of credentials that an operator can name.
+const CONTAINER: &[&str] = &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"];
+
+/// The variables of each source of credentials that an operator can name. The first complete one counts.
 const CREDENTIALS: [&[&str]; 5] = [
     &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
     &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
     &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
-    &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+    CONTAINER,
     &["AWS_EC2_METADATA_SERVICE_ENDPOINT"],
 ];
 
@@ -48,33 +53,68 @@ const PASSED_THROUGH: [&str; 15] = [
 
 /// A configured client of one bucket.
 pub(super) struct Client {
-    pub(super) store: AmazonS3,
-    /// Makes stores that share the credentials and connections of `store`; `None` if uploads carry no `Content-MD5`.
-    upload_builder: Option<AmazonS3Builder>,
+    variables: Variables,
+    builder: AmazonS3Builder,
+    transport: Transport,
+    /// S3 Express needs no `Content-MD5`, since it has no Object Lock. A store per upload would also open a new session
+    /// each time.
+    is_express: bool,
+    /// It caches the credentials.
+    store: Mutex<AmazonS3>,
 }
 
 impl Client {
-    /// Returns a store that sends the `Content-MD5` of `bytes`. Object Lock requires a checksum on uploads, and MD5 is
-    /// widely supported.
+    /// The store for a request.
+    pub(super) fn store(&self) -> AmazonS3 {
+        self.store.lock().clone()
+    }
+
+    /// Forgets the cached credentials, so that the next request fetches new ones.
+    pub(super) fn forget_credentials(&self) -> object_store::Result<()> {
+        *self.store.lock() = new_store(&self.builder, &self.variables, &self.transport)?;
+        Ok(())
+    }
+
+    /// Returns a store that sends this `Content-MD5`. Object Lock requires a checksum on uploads, and MD5 is widely
+    /// supported.
     ///
     /// AWS refuses the header unless the signature covers it, and object_store signs further headers only if they are
     /// among a store's default headers, so each upload gets its own store. Building a store sends nothing.
-    pub(super) fn store_for_upload(&self, bytes: &[u8]) -> Result<AmazonS3> {
-        let Some(builder) = self.upload_builder.clone() else { return Ok(self.store.clone()) };
-
-        let mut sum = Md5::new();
-        for piece in bytes.chunks(mechi_bulk::PIECE_BYTES) {
-            mechi_bulk::give_way();
-            sum.update(piece);
+    pub(super) fn store_for_upload(&self, md5: &HeaderValue) -> object_store::Result<AmazonS3> {
+        if self.is_express {
+            return Ok(self.store());
         }
 
         let mut headers = HeaderMap::new();
-        headers.insert("content-md5", BASE64_STANDARD.encode(sum.finalize()).parse()?);
-        builder
-            .with_client_options(ClientOptions::new().with_default_headers(headers))
-            .build()
-            .map_err(super::flatten_error)
+        headers.insert("content-md5", md5.clone());
+        let builder = self.builder.clone().with_credentials(self.store().credentials().clone());
+        builder.with_client_options(ClientOptions::new().with_default_headers(headers)).build()
     }
+}
+
+/// The `Content-MD5` of an upload.
+pub(super) fn content_md5(bytes: &[u8]) -> Result<HeaderValue> {
+    let mut sum = Md5::new();
+    for piece in bytes.chunks(mechi_bulk::PIECE_BYTES) {
+        mechi_bulk::give_way();
+        sum.update(piece);
+    }
+    Ok(BASE64_STANDARD.encode(sum.finalize()).parse()?)
+}
+
+/// Makes a store that has not fetched credentials yet.
+fn new_store(
+    builder: &AmazonS3Builder,
+    variables: &Variables,
+    transport: &Transport,
+) -> object_store::Result<AmazonS3> {
+    let builder = builder.clone();
+    if variables.credentials() != Some(CONTAINER) {
+        return builder.build();
+    }
+
+    let [url, token_file] = [0, 1].map(|index| variables.get(CONTAINER[index]).expect("both are set"));
+    builder.with_credentials(Arc::new(Container::new(url, token_file, transport.clone()))).build()
 }
 
 /// The environment variables that are set, and not empty.
@@ -96,6 +136,11 @@ impl Variables {
     /// The value of the first of these variables that is set.
     fn first(&self, names: &[&str]) -> Option<&str> {
         names.iter().find_map(|name| self.get(name))
+    }
+
+    /// The variables of the source of credentials that counts.
+    fn credentials(&self) -> Option<&'static [&'static str]> {
+        CREDENTIALS.into_iter().find(|names| names.iter().all(|name| self.get(name).is_some()))
     }
 
     /// Whether a variable has this value, ignoring case.
@@ -130,6 +175,7 @@ pub(super) fn client(bucket: &str, variables: impl Iterator<Item = (String, Stri
         "AWS_S3_EXPRESS would send the credentials to AWS, whatever endpoint is set: unset one of the two"
     );
 
+    let transport = transport(&variables)?;
     let builder = with_endpoints(builder, &variables, bucket)?
         .with_bucket_name(bucket)
         .with_s3_express(is_express)
@@ -137,21 +183,16 @@ pub(super) fn client(bucket: &str, variables: impl Iterator<Item = (String, Stri
         .with_config(Key::DisableBulkDelete, "true")
         // The module `retry` repeats requests.
         .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-        .with_http_connector(transport(&variables)?);
-    let store = builder.clone().build().map_err(super::flatten_error)?;
-
-    // S3 Express needs no `Content-MD5`, since it has no Object Lock. A store per upload would also open a new session
-    // each time.
-    let upload_builder = if is_express { None } else { Some(builder.with_credentials(store.credentials().clone())) };
-    Ok(Client { store, upload_builder })
+        .with_http_connector(transport.clone());
+    let store = new_store(&builder, &variables, &transport).map_err(super::flatten_error)?;
+    Ok(Client { variables, builder, transport, is_express, store: Mutex::new(store) })
 }
 
 /// Fails unless the operator has named a source of credentials. Without one, object_store would ask the instance
 /// metadata service.
 fn check_credentials(variables: &Variables) -> Result<()> {
-    let has_source = CREDENTIALS.iter().any(|names| names.iter().all(|name| variables.get(name).is_some()));
     ensure!(
-        has_source || variables.equals("AWS_EC2_METADATA_DISABLED", "false"),
+        variables.credentials().is_some() || variables.equals("AWS_EC2_METADATA_DISABLED", "false"),
         "there are no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
          AWS_EC2_METADATA_DISABLED=false for the role of an EC2 instance"
     );
@@ -171,7 +212,8 @@ fn pass_variables(variables: &Variables) -> Result<AmazonS3Builder> {
         let is_path = name.ends_with("_FILE");
         let is_printable = value.bytes().all(|byte| byte.is_ascii_graphic());
         ensure!(is_path || is_printable, "{name} has a blank, a line break or a character that is not ASCII");
-        builder = builder.with_config(key, value);
+        builder =
+            builder.with_config(key, if key == Key::MetadataEndpoint { value.trim_end_matches('/') } else { value });
     }
     Ok(builder)
 }

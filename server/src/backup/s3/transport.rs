@@ -211,6 +211,9 @@ fn interpret(response: Response<Vec<u8>>, is_listing: bool, secrets: &[String]) 
     if is_busy(status, code) {
         return Err(Transient::Busy(format!("status {status}: {text}")));
     }
+    if code == Some("ExpiredToken") {
+        return Err(Transient::Expired(format!("status {status}: {text}")));
+    }
     if status == StatusCode::NOT_FOUND && code.is_none() {
         return Err(Transient::Unanswered(format!("status {status} without a code of S3, as from a proxy")));
     }
