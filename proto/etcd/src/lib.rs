@@ -7,6 +7,7 @@
 //! - [`snapshot`]: a database, followed by a checksum.
 //! - [`wal`]: the log, with requests that the database may lack.
 //! - [`directory`]: where a member keeps these files.
+//! - [`version`]: which versions of etcd write them.
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -15,6 +16,7 @@ pub mod directory;
 pub mod limits;
 pub mod schema;
 pub mod snapshot;
+pub mod version;
 pub mod wal;
 
 use std::io;

@@ -20,6 +20,7 @@ use mechi_core::types::record::Record;
 use mechi_core::types::{Index, Revision, Term};
 use mechi_etcd::database::{Bucket, Database, Entries, Seen};
 use mechi_etcd::schema::{self, meta};
+use mechi_etcd::version::{MINORS, Version};
 use mechi_proto::mechi::v1::QuotaRule;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::BTreeMap;
@@ -35,11 +36,15 @@ pub(super) struct Position {
     pub(super) index: Index,
 }
 
-/// The first two numbers of a version of etcd.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Version {
-    pub(super) major: u32,
-    pub(super) minor: u32,
+/// Refuses the files of an etcd that is newer than all known ones, since they may mean something else.
+pub(super) fn check_version(text: &str) -> Result<()> {
+    let (oldest, newest) = MINORS.into_inner();
+    ensure!(
+        Version::of(text) <= Version::NEWEST,
+        "it is of etcd {}, and Mechi reads the files of etcd 3.{oldest} to 3.{newest}",
+        text.escape_debug()
+    );
+    Ok(())
 }
 
 /// The content of etcd's database, plus the WAL entries that were replayed on top of it.
@@ -108,6 +113,9 @@ impl Content {
         let mut buckets: BTreeMap<_, _> = database.buckets(seen)?.into_iter().collect();
         let keys = buckets.remove(schema::KEY).context("it has no bucket `key`: it is no database of etcd")?;
         let small = SmallBuckets::read(&database, buckets, seen)?;
+        for (bucket, key) in [(schema::CLUSTER, schema::CLUSTER_VERSION), (schema::META, meta::STORAGE_VERSION)] {
+            check_version(&String::from_utf8_lossy(small.get(bucket, key).unwrap_or_default()))?;
+        }
         let state_meta = small.state(FIRST_POSITION.index)?;
 
         // A compaction may have removed the newest revision.
@@ -139,10 +147,7 @@ impl Content {
 
     /// The cluster's version; 0.0 if it has none yet.
     pub(super) fn version(&self) -> Version {
-        let mut numbers = self.version_text.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-        let major = numbers.next().unwrap_or(0);
-        let minor = numbers.next().unwrap_or(0);
-        Version { major, minor }
+        Version::of(&self.version_text)
     }
 
     /// Records the revision that the WAL's entry at `index` has just made, if it has made one.

@@ -6,7 +6,7 @@
 //!
 //! Where the releases of etcd decide differently, and the files do not tell which one ran, the replay fails.
 
-use super::database::{Content, Version};
+use super::database::{Content, check_version};
 use super::limits::REPLAY_BYTES_MAX;
 use super::requests::{LoggedStep, Step};
 use anyhow::{Context, Result, bail, ensure};
@@ -19,6 +19,7 @@ use mechi_core::command;
 use mechi_core::outcome::Error;
 use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_core::types::{Index, KeyRange, LeaseId};
+use mechi_etcd::version::Version;
 use mechi_proto::authpb::Permission;
 use mechi_proto::etcdserverpb::alarm_request::AlarmAction;
 use mechi_proto::etcdserverpb::request_op::Request as Op;
@@ -27,7 +28,7 @@ use mechi_proto::mechipb::command::Request;
 use mechi_proto::mechipb::{Batch, Command};
 use ring::digest::{SHA256, digest};
 
-/// This module follows the rules of this version of etcd.
+/// This module follows the rules of this version of etcd, and of the later ones that are known.
 const VERSION: Version = Version { major: 3, minor: 7 };
 
 /// etcd's minimum lease TTL in seconds, with the default `--election-timeout`.
@@ -69,18 +70,18 @@ pub(super) fn replay(content: &mut Content, steps: Vec<LoggedStep>) -> Result<()
             content.version_text.clone_from(text);
         }
     }
+    check_version(&content.version_text)?;
     let version = content.version();
     let bytes_before = content.state.mvcc.resident_bytes();
 
     for LoggedStep { index, step } in steps {
         let Step::Request(command) = step else { continue };
-        ensure!(version <= VERSION, "the rules of etcd {} for entry {index} are not known", content.version_text);
         let Some(request) = &command.request else { continue };
 
         let runs = match verdict(&content.state, &command, request) {
             Verdict::Runs => true,
             Verdict::Refused => false,
-            Verdict::ByRelease { runs } if version == VERSION => runs,
+            Verdict::ByRelease { runs } if version >= VERSION => runs,
             Verdict::ByRelease { .. } => {
                 bail!("it is not known whether etcd refused entry {index}: its releases differ")
             }

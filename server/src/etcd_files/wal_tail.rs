@@ -6,13 +6,14 @@
 //! entry, the newest change of a key (see `wal_witness`), and the member list.
 
 use super::anchor::{Anchor, Mark};
-use super::database::{Content, Position, Version};
+use super::database::{Content, Position};
 use super::members::Members;
 use super::requests::{LoggedStep, Step};
 use super::wal_witness::Witness;
 use anyhow::{Context, Result, ensure};
 use mechi_core::types::{Index, Term};
 use mechi_etcd::directory;
+use mechi_etcd::version::Version;
 use mechi_etcd::wal::{self, Ending, Wal};
 use mechi_proto::etcdfilepb::Entry;
 use mechi_proto::etcdfilepb::conf_change::Kind;

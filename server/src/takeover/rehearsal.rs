@@ -17,6 +17,7 @@ use super::peers::Asker;
 use super::prepared::Verify;
 use crate::config::{Config, Quota};
 use crate::etcd_files::stopped_member::Stopped;
+use crate::member::peer_probe::listed_urls;
 use crate::storage::recovery::WAL_DIR;
 use crate::tls::Sides;
 use anyhow::{Context, Result, bail, ensure};
@@ -24,7 +25,7 @@ use mechi_core::mvcc::{HashJob, Mvcc};
 use mechi_etcd::database::Database;
 use mechi_etcd::directory::DATABASE;
 use mechi_etcd::{snapshot, wal};
-use mechi_proto::etcdserverpb::AlarmType;
+use mechi_proto::etcdserverpb::{self as pb, AlarmType};
 use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -53,6 +54,7 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
     report(&format!("reads {} and etcd's WAL", file.display()));
     let Running { stopped, hash, read_time } = read(&asker, &directory, file).await?;
     let port_notes = check_ports(config, etcd.as_ref(), &stopped)?;
+    check_peers(&asker, &stopped).await?;
     let budget = check_member_and_space(config, &directory, &stopped)?;
     if let Some(obstacle) = &stopped.obstacle {
         bail!("a start would not count this member, since {obstacle}");
@@ -202,6 +204,21 @@ fn check_ports(config: &Config, etcd: Option<&EtcdProcess>, stopped: &Stopped) -
 
     let dropped_ports = listen_urls::dropped_ports(config, &etcds_ports);
     Ok(dropped_ports.iter().map(|port| format!("warning: etcd listens on port {port}, and mechi would not")).collect())
+}
+
+/// Checks that this machine reaches the other members. etcd also serves if only one of two members can dial the other.
+async fn check_peers(asker: &Asker, stopped: &Stopped) -> Result<()> {
+    // A member without client URLs has never started.
+    let is_peer = |member: &&pb::Member| member.id != stopped.member && !member.client_ur_ls.is_empty();
+
+    for member in stopped.meta.members.iter().filter(is_peer) {
+        for url in listed_urls(member) {
+            asker.transport().dial(&url, b"http/1.1").await.with_context(|| {
+                format!("{} is not reached at {url}, and mechi needs connections in both directions", member.name)
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that these keys have etcd's hash.

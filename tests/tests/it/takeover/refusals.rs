@@ -186,3 +186,24 @@ async fn a_sole_voter_whose_wal_ends_before_its_database_is_refused() {
     let mut site = with_database_ahead_of_wal(etcd_3_7("etcd"), 1).await;
     assert_refused(&mut site, 0, "before the database's entry");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_of_an_etcd_that_is_not_known_are_refused() {
+    let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
+    let member = &site.members[0];
+    mechi_harness::wait::blocking("etcd has a version", || member.log().contains("updated storage version"));
+    member.must_stop();
+
+    let database = member.data_dir().join("member/snap/db");
+    let mut content = fs::read(&database).expect("reads");
+    for start in 0..content.len() {
+        if content[start..].starts_with(b"Version3.7.0") {
+            content[start..][..10].copy_from_slice(b"Version4.0");
+        }
+    }
+    fs::write(database, content).expect("writes");
+
+    let import = format!("import {} --data-dir={}/imported", member.data_dir().display(), member.home.display());
+    command::mechi(&import).fails_with("it is of etcd 4.0.0");
+    assert_refused(&mut site, 0, "it is of etcd 4.0.0");
+}

@@ -4,9 +4,7 @@ use super::{Answer, Finding, name};
 use crate::limits::CLUSTER_MEMBERS_MAX;
 use crate::printers::humanize::bytes;
 use mechi_client::pb::{AlarmType, Member};
-
-/// The minor versions of etcd 3 whose files Mechi reads.
-const MINORS: std::ops::RangeInclusive<u32> = 4..=7;
+use mechi_etcd::version::{MINORS, Version};
 
 /// How long a takeover pauses writes on a cluster with little data.
 const PAUSE_SECONDS: u64 = 2;
@@ -46,8 +44,7 @@ fn version(target: &str, answer: &Answer) -> Finding {
     }
 
     let status = &answer.status;
-    let minor = status.version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse().ok());
-    if !minor.is_some_and(|minor| MINORS.contains(&minor)) {
+    if !Version::of(&status.version).is_known() {
         let reason = format!("Mechi does not read the files of etcd {}", status.version);
         let fix = format!("change to etcd 3.{} to 3.{}", MINORS.start(), MINORS.end());
         return Finding::fail(target, CHECK, reason, fix);
@@ -157,9 +154,9 @@ mod tests {
 
     #[test]
     fn only_versions_whose_files_mechi_reads_pass() {
-        let versions = ["3.3.27", "3.4.0", "3.7.0-rc.1", "3.8.0", "3.40.1", "4.5.0", ""];
+        let versions = ["3.3.27", "3.4.0", "3.7.0-rc.1", "3.8.0", "3.9.0", "3.40.1", "4.5.0", ""];
         let found = versions.map(|version| member(&Member::default(), &answer(version, 1))[0].verdict);
-        assert_eq!(found, [Fail, Pass, Pass, Fail, Fail, Fail, Fail]);
+        assert_eq!(found, [Fail, Pass, Pass, Pass, Fail, Fail, Fail, Fail]);
     }
 
     #[test]

@@ -66,6 +66,15 @@ impl Ports {
     }
 
     async fn url(&self, target: &str, side: Side, url: &str) -> Finding {
+        // etcd also serves if a member can only dial out. Mechi needs connections in both directions.
+        if side == Side::Peer
+            && !url.starts_with("unix")
+            && let Err(error) = probe::connect(&address_and_host(url).0, self.dial_timeout).await
+        {
+            let fix = "run this on a member's machine, and let every member connect to this URL";
+            return Finding::fail(target, side.check(), format!("it is not reached from here: {error}"), fix);
+        }
+
         let Some(authority) = url.strip_prefix("https://") else {
             if is_remote_without_tls(url) {
                 return unprotected(target, side, "it has no TLS");
@@ -143,4 +152,22 @@ fn no_handshake(target: &str, side: Side, error: &io::Error) -> Finding {
 
     let reason = format!("its certificate is not checked, since it is not reached from here: {error}");
     Finding::warn(target, side.check(), reason, "run this on a member's machine")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict;
+    use super::*;
+
+    #[tokio::test]
+    async fn a_peer_url_that_takes_no_connection_fails() {
+        let ports = Ports { roots: Roots::default(), dial_timeout: Duration::from_secs(60) };
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let url = format!("http://{}", socket.local_addr().unwrap());
+        assert_eq!(ports.url("m1", Side::Peer, &url).await.verdict, Verdict::Fail);
+
+        let _listener = socket.listen(1).unwrap();
+        assert_eq!(ports.url("m1", Side::Peer, &url).await.verdict, Verdict::Pass);
+    }
 }

@@ -147,7 +147,8 @@ fn is_old_hello(answer: &[u8; 11]) -> bool {
     is_server_hello && major == TLS_1_1[0] && minor <= TLS_1_1[1]
 }
 
-async fn connect(address: &str, time_limit: Duration) -> io::Result<TcpStream> {
+/// Connects over TCP.
+pub(crate) async fn connect(address: &str, time_limit: Duration) -> io::Result<TcpStream> {
     mechi_net::Connector::new(time_limit).connect_to(address).await
 }
 
