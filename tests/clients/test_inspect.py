@@ -276,7 +276,7 @@ def test_undo_and_the_page_hide_the_same_values(tmp_path: Path) -> None:
     }
     with running(tmp_path) as port, ui(port) as links:
         put(port, secrets | {b"/app/monkey": b"harmless"})
-        undo = mechictl(port, "undo", "--prefix", "/app/", "--to", "1", "--dry-run")
+        undo = mechictl(port, "undo", "--prefix", "/app/", "--to", "1", "--dry-run", "--values")
         assert "hunter" not in undo and "harmless" in undo
         page = requests.get(next(links), timeout=WAIT_SECONDS).url
 

@@ -79,7 +79,9 @@ class Store:
         return json.loads(ran.stdout), ran.stderr
 
     def undo(self, words: str, code: int = 0) -> str:
-        ran = subprocess.run(self.line(f"undo {words}"), stdin=subprocess.DEVNULL, timeout=WAIT_SECONDS, **PIPES)
+        ran = subprocess.run(
+            self.line(f"undo {words} --values"), stdin=subprocess.DEVNULL, timeout=WAIT_SECONDS, **PIPES
+        )
         assert ran.returncode == code, ran.stdout
         return ran.stdout
 

@@ -43,7 +43,7 @@ pub(super) struct BatchId {
 /// Runs `mechi dump` and reads its output. Damaged parts of the WAL are missing, as they are for the member itself.
 pub(super) fn read(mechi: &Path, name: &str, data_dir: &Path) -> Result<MemberLog> {
     let mut child = Command::new(mechi)
-        .args(["dump", "--wal", "-w", "json", "--data-dir"])
+        .args(["dump", "--wal", "--values", "-w", "json", "--data-dir"])
         .arg(data_dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 fn dump(server: &Server, flags: &str) -> Ran {
-    command::mechi(&format!("dump --data-dir={} {flags}", server.data_dir().display()))
+    command::mechi(&format!("dump --values --data-dir={} {flags}", server.data_dir().display()))
 }
 
 /// The records of one kind in a JSON dump.

@@ -149,3 +149,12 @@ pub(crate) const UI_OWNER_LOOKUPS_MAX: usize = 3;
 
 /// The most members that a cluster of Mechi can have. `migrate check` fails an etcd with more.
 pub(crate) const CLUSTER_MEMBERS_MAX: usize = 7;
+
+/// The pause before the holder of a lock watches its key again after a failure.
+pub(crate) const HOLDER_RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The time between SIGTERM and SIGKILL for a command that has lost its lock.
+pub(crate) const TERMINATION_GRACE: Duration = Duration::from_secs(1);
+
+/// How often the processes of such a command are searched and killed. Each round finds those that were just forked.
+pub(crate) const KILL_ROUNDS_MAX: usize = 100;

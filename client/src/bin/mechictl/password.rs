@@ -77,14 +77,14 @@ pub(crate) fn ask_new(user: &str) -> Result<String, String> {
     Ok(first.password().to_owned())
 }
 
-/// The first word of standard input, as `--interactive=false` reads it. Without a line it is empty, as with etcdctl.
+/// The password on the first line of standard input, for `--interactive=false`. Without a line it is empty.
 ///
 /// # Errors
 ///
 /// Standard input cannot be read, or is not text.
-pub(crate) fn read_word() -> Result<String, String> {
+pub(crate) fn read() -> Result<String, String> {
     let line = read_line().map_err(|error| format!("failed to read the password: {error}"))?;
-    Ok(line.text.split_whitespace().next().unwrap_or_default().to_owned())
+    Ok(line.password().to_owned())
 }
 
 fn read_line() -> Result<Line, String> {

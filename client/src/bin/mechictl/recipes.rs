@@ -5,6 +5,7 @@
 //! key, or its lease ends, the candidate with the next oldest key takes over. A candidate watches only the key just
 //! before its own, so a deletion wakes only one candidate.
 
+use crate::limits::HOLDER_RETRY_PAUSE;
 use bytes::Bytes;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
 use mechi_client::pb::response_op::Response;
@@ -65,7 +66,7 @@ impl Candidate {
             let Some(predecessor) = response.kvs.first() else { break };
 
             let read_revision = response.header.map_or(0, |header| header.revision);
-            self.wait_for_deletion(predecessor.key.clone(), read_revision).await?;
+            wait_for_deletion(&self.client, predecessor.key.clone(), read_revision).await?;
         }
 
         let own = self.read().await?;
@@ -76,14 +77,27 @@ impl Candidate {
         Ok(())
     }
 
-    async fn wait_for_deletion(&self, key: Bytes, from_revision: i64) -> Result<(), Error> {
-        let mut watch = self.client.watch(WatchOptions::key(key).from_revision(from_revision)).await?;
-        while let Some(batch) = watch.next().await {
-            if batch?.events().iter().any(|event| event.r#type() == EventType::Delete) {
+    /// Waits until the next candidate may take over: the key is deleted, or the lease is not confirmed any more.
+    pub(crate) async fn deposed(&mut self) {
+        let Self { client, key, create_revision, lease, .. } = self;
+        let deleted = async || {
+            let own = client.get_with(Get::key(key.clone())).await?;
+            if !own.kvs.iter().any(|kv| kv.create_revision == *create_revision) {
                 return Ok(());
             }
+            wait_for_deletion(client, key.clone().into(), own.header.map_or(0, |header| header.revision)).await
+        };
+
+        // A failure proves nothing. If it lasts, the lease is lost.
+        let deletion = async {
+            while deleted().await.is_err() {
+                tokio::time::sleep(HOLDER_RETRY_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            () = deletion => {}
+            _ = lease.lost() => {}
         }
-        Err(Error::Closed)
     }
 
     /// Reads the candidate's key.
@@ -97,6 +111,16 @@ impl Candidate {
         let response = self.client.txn(Txn::new().when(is_own).and_then(Delete::key(self.key.clone()))).await?;
         Ok(response.succeeded)
     }
+}
+
+async fn wait_for_deletion(client: &Client, key: Bytes, from_revision: i64) -> Result<(), Error> {
+    let mut watch = client.watch(WatchOptions::key(key).from_revision(from_revision)).await?;
+    while let Some(batch) = watch.next().await {
+        if batch?.events().iter().any(|event| event.r#type() == EventType::Delete) {
+            return Ok(());
+        }
+    }
+    Err(Error::Closed)
 }
 
 /// The create revision of the key, if the transaction found that it existed already.

@@ -1,6 +1,7 @@
 //! The arguments of `mechi dump`.
 
 use clap::{Parser, ValueEnum};
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
@@ -39,7 +40,10 @@ pub(in crate::cli) struct Arguments {
     /// Maximum number of WAL entries, and of keys in each list; 0 for all
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: u64,
-    /// Output format; JSON includes whole commands, in hex
+    /// Print values also if the output is no terminal; JSON then includes whole commands, in hex
+    #[arg(long)]
+    values: bool,
+    /// Output format
     #[arg(short = 'w', long, value_name = "FORMAT", default_value = "simple")]
     write_out: Form,
 }
@@ -73,6 +77,11 @@ impl Arguments {
     /// Whether the output is JSON.
     pub(super) fn is_json(&self) -> bool {
         self.write_out == Form::Json
+    }
+
+    /// Whether values are printed, and not only their sizes. A file or a pipe may be a log, which no secret must reach.
+    pub(super) fn shows_values(&self) -> bool {
+        self.values || std::io::stdout().is_terminal()
     }
 
     /// Whether `printed` items reach `--limit`.

@@ -20,6 +20,14 @@ pub(super) fn bytes(bytes: &[u8]) -> String {
     }
 }
 
+/// Shows only how many bytes there are.
+pub(super) fn size(bytes: &[u8]) -> String {
+    format!("({} bytes)", bytes.len())
+}
+
+/// How to show a value: [`bytes`] or [`size`].
+type ShowValue = fn(&[u8]) -> String;
+
 /// Writes bytes as hexadecimal digits.
 pub(super) fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 2);
@@ -39,12 +47,12 @@ fn keys(key: &[u8], end: &[u8]) -> String {
 }
 
 /// Shows one command.
-pub(super) fn command(command: &Command) -> String {
+pub(super) fn command(command: &Command, value: ShowValue) -> String {
     let Some(request) = &command.request else { return "nothing that this version knows".to_owned() };
     match request {
-        Request::Put(request) => put(request),
+        Request::Put(request) => put(request, value),
         Request::DeleteRange(request) => delete(request),
-        Request::Txn(request) => txn(request, 0),
+        Request::Txn(request) => txn(request, 0, value),
         Request::Compaction(request) => {
             format!("compact to {}{}", request.revision, flag(request.physical, "physical"))
         }
@@ -140,8 +148,8 @@ fn name(name: &str) -> String {
     bytes(name.as_bytes())
 }
 
-fn put(request: &pb::PutRequest) -> String {
-    let mut line = format!("put {} = {}", bytes(&request.key), bytes(&request.value));
+fn put(request: &pb::PutRequest, value: ShowValue) -> String {
+    let mut line = format!("put {} = {}", bytes(&request.key), value(&request.value));
     if request.lease != 0 {
         line += &format!(" lease {:016x}", request.lease);
     }
@@ -156,29 +164,29 @@ fn delete(request: &pb::DeleteRangeRequest) -> String {
 }
 
 /// Shows a transaction that is nested in `depth` others.
-fn txn(request: &pb::TxnRequest, depth: usize) -> String {
+fn txn(request: &pb::TxnRequest, depth: usize, value: ShowValue) -> String {
     let compares = list(&request.compare, |compare| {
         let target = compare.target().as_str_name().to_lowercase();
-        format!("{target} of {} {}", keys(&compare.key, &compare.range_end), right_side(compare))
+        format!("{target} of {} {}", keys(&compare.key, &compare.range_end), right_side(compare, value))
     });
-    let ops = |ops: &[pb::RequestOp]| list(ops, |op| self::op(op, depth));
+    let ops = |ops: &[pb::RequestOp]| list(ops, |op| self::op(op, depth, value));
     format!("txn if [{compares}] then [{}] else [{}]", ops(&request.success), ops(&request.failure))
 }
 
-fn op(op: &pb::RequestOp, depth: usize) -> String {
+fn op(op: &pb::RequestOp, depth: usize, value: ShowValue) -> String {
     match &op.request {
         Some(Op::RequestRange(request)) => format!("get {}", keys(&request.key, &request.range_end)),
-        Some(Op::RequestPut(request)) => put(request),
+        Some(Op::RequestPut(request)) => put(request, value),
         Some(Op::RequestDeleteRange(request)) => delete(request),
         // Show one level of nested txns; more would be unreadable.
-        Some(Op::RequestTxn(request)) if depth == 0 => txn(request, depth + 1),
+        Some(Op::RequestTxn(request)) if depth == 0 => txn(request, depth + 1, value),
         Some(Op::RequestTxn(_)) => "txn …".to_owned(),
         None => "nothing".to_owned(),
     }
 }
 
 /// Shows the operator of a comparison, and the value that it compares with.
-fn right_side(compare: &pb::Compare) -> String {
+fn right_side(compare: &pb::Compare, value: ShowValue) -> String {
     use pb::compare::TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
     let sign = match compare.result() {
         pb::compare::CompareResult::Equal => "=",
@@ -189,7 +197,7 @@ fn right_side(compare: &pb::Compare) -> String {
     match &compare.target_union {
         Some(Version(number) | CreateRevision(number) | ModRevision(number)) => format!("{sign} {number}"),
         Some(Lease(id)) => format!("{sign} {id:016x}"),
-        Some(Value(value)) => format!("{sign} {}", bytes(value)),
+        Some(Value(compared)) => format!("{sign} {}", value(compared)),
         None => format!("{sign} 0"),
     }
 }
@@ -213,7 +221,7 @@ mod tests {
     use super::*;
 
     fn shown(request: Request) -> String {
-        command(&Command { request: Some(request), ..Default::default() })
+        command(&Command { request: Some(request), ..Default::default() }, bytes)
     }
 
     #[test]

@@ -359,9 +359,11 @@ impl Walk<'_> {
     }
 
     fn print_command(&mut self, index: Index, command: &Command) -> Result<()> {
-        let mut fields: Vec<Field> = vec![("index", json!(index)), ("does", line::command(command).into())];
+        let shows_values = self.arguments.shows_values();
+        let does = line::command(command, if shows_values { line::bytes } else { line::size });
+        let mut fields: Vec<Field> = vec![("index", json!(index)), ("does", does.into())];
         // The readable form is truncated, so add the whole command for programs that compare logs.
-        if self.out.is_json() {
+        if self.out.is_json() && shows_values {
             fields.push(("message", line::hex(&command.encode_to_vec()).into()));
         }
 

@@ -129,3 +129,82 @@ fn the_help_begins_with_the_commands_that_find_trouble_and_abbreviations_keep_th
 
     assert!(mechictl("do status --help").contains("downgrade status - "));
 }
+
+#[test]
+fn a_command_that_loses_its_lock_is_ended_with_all_its_processes() {
+    let server = Server::mechi(&[]).started();
+    let (script, pid) = (server.home.join("job"), server.home.join("pid"));
+    let job = format!(
+        "trap '' TERM; sleep 600 & echo $! >{}; {} --endpoints={} --command-timeout=60s del --prefix e/; wait",
+        pid.display(),
+        oracle::mechictl().display(),
+        server.endpoint()
+    );
+    std::fs::write(&script, job).expect("writes");
+
+    // The output ends only once no process is left that could write to it.
+    for holder in ["lock e", "elect e me"] {
+        server.mechictl(&format!("{holder} -- sh {}", script.display())).fails_with("the command was ended");
+    }
+}
+
+#[test]
+fn a_piped_password_is_its_whole_line_and_never_empty() {
+    let server = Server::mechi(&["--bcrypt-cost=4"]).started();
+    let piped = |input: &str, line: &str| {
+        let ctl = format!("{} --command-timeout=60s --endpoints={}", oracle::mechictl().display(), server.endpoint());
+        command::run("sh", ["-c", &format!("printf '{input}' | {ctl} {line}")])
+    };
+
+    piped("", "user add root --interactive=false").fails_with("the password is empty");
+    piped("", "user add root:").fails_with("the password is empty");
+    piped("two words\\n", "user add root --interactive=false").ok();
+    server.mechictl("auth enable").ok();
+    piped("", "--user=root:two get k").fails_with("authentication failed");
+    piped("", "--user='root:two words' get k").ok();
+}
+
+#[test]
+fn a_narrower_grant_replaces_the_permission_also_behind_another_at_the_same_key() {
+    let server = Server::mechi(&[]).started();
+    server.mechictl("role add app").ok();
+    for grant in ["read /a", "readwrite /a --prefix", "read /a --prefix"] {
+        server.mechictl(&format!("role grant-permission app {grant}")).ok();
+    }
+    let role = server.mechictl("role get app").ok();
+    assert!(role.contains("prefix /a") && role.trim_end().ends_with("KV Write:"), "{role}");
+}
+
+#[test]
+fn a_flag_is_honoured_or_refused() {
+    let server = Server::mechi(&[]).started();
+    for value in 1..=4 {
+        server.mechictl(&format!("put k {value}")).ok();
+    }
+    let listed: serde_json::Value =
+        serde_json::from_str(&server.mechictl("history k --rev=4 --limit=2 -w json").ok()).expect("JSON");
+    assert_eq!(Vec::from_iter(listed.as_array().expect("a list").iter().map(|row| row["revision"].clone())), [3, 4]);
+
+    for line in ["ls", "backup verify folder", "downgrade status", "compact 2"] {
+        server.mechictl(&format!("{line} -w json")).fails_with("--write-out must be simple");
+    }
+
+    server.mechictl("quota set /a/ --keys=7 --bytes=1MiB").ok();
+    server.mechictl("quota set /a/ --keys=1").ok();
+    let rules = server.mechictl("quota list -w json").ok();
+    assert!(rules.contains("1048576"), "{rules}");
+}
+
+#[test]
+fn undo_and_dump_print_no_value_into_a_pipe_unless_asked() {
+    let server = Server::mechi(&[]).started();
+    server.mechictl("put /db postgres://u:hunter2@h").ok();
+    server.mechictl("del /db").ok();
+    let undo = |flag: &str| server.mechictl(&format!("undo /db --dry-run {flag}")).ok();
+    assert!(!undo("").contains("hunter2") && undo("--values").contains("hunter2"));
+
+    server.stop().expect("it stops");
+    let dump = |flags: &str| command::mechi(&format!("dump --data-dir={} {flags}", server.data_dir().display())).ok();
+    assert!(!dump("--wal").contains("hunter2") && dump("--values").contains("hunter2"));
+    assert!(!dump("-w json").contains("68756e74657232"));
+}

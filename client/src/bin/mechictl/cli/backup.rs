@@ -56,7 +56,7 @@ $ mechictl backup restore s3://bucket/mechi --key-file=backup.key --at=10m --sna
             bytes("initial-cluster", "", "all members of the new cluster: name=url,... (only this member)"),
             bytes("initial-cluster-token", "etcd-cluster", "choose another one to restore the same moment again"),
             bytes("initial-advertise-peer-urls", "http://localhost:2380", "this member's peer URLs"),
-            bytes("bump-revision", "1000000000", "raise the revision by so much, and compact all older ones"),
+            bytes("bump-revision", "auto", "raise the revision by so much, and compact all older ones"),
         ]),
     ],
 );

@@ -113,8 +113,8 @@ $ mechictl history --prefix /config/ --from /mnt/backups/mechi
         )
         .flags(&[
             PREFIX,
-            Flag::new("limit", Kind::Number(100), "with --prefix or --from: the number of revisions"),
-            Flag::new("rev", Kind::Number(0), "with --prefix or --from: the newest revision to list"),
+            Flag::new("limit", Kind::Number(100), "the number of newest revisions to list; for one key, all unless it is given"),
+            Flag::new("rev", Kind::Number(0), "the newest revision to list"),
             FROM,
             KEY_FILE,
             CLUSTER,
@@ -149,6 +149,7 @@ $ mechictl undo --prefix /config/ --from backup.db
             switch("live-leases", "also change keys that a live lease holds, such as locks"),
             switch("terminating", "also write objects of Kubernetes whose deletion had begun"),
             switch("dry-run", "show all changes, and write nothing"),
+            switch("values", "show values also if the output is no terminal"),
             switch("yes", "do not ask").short('y'),
             Flag::new("pause", Kind::Duration(2 * SECOND), "time for Kubernetes' controllers between two steps"),
             KEY_FILE,

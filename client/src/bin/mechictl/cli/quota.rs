@@ -7,7 +7,7 @@ const SET: Command = Command::new("set", "set <prefix> [options]", "Sets the lim
     .long(
         "
 A prefix that ends with */ gives each folder there these limits by itself. A rule for one of these folders
-replaces them. The command replaces the whole rule of this prefix: a limit that it does not name is lifted.
+replaces them. If the prefix has a rule, the limits that the command does not name stay; 0 lifts a limit.
 
 $ mechictl quota set /registry/events/ --keys=200000 --write-rate=1MiB
 $ mechictl quota set '/registry/*/' --bytes=1GiB --report-only

@@ -457,7 +457,8 @@ static MECHICTL_SNAPSHOT: Command = Command::group(
     "snapshot <subcommand>",
     "Saves, checks and restores snapshots",
     &[
-        &Command::new("save", "save <filename>", "Saves a snapshot of one endpoint to a file", Action::SnapshotSave),
+        &Command::new("save", "save <filename>", "Saves a snapshot of one endpoint to a file", Action::SnapshotSave)
+            .flags(&[switch("allow-stale", "Also save from a member without a quorum, which may lack acknowledged writes")]),
         &Command::new("status", "status <filename>", "Checks a snapshot, and prints what it holds", Action::SnapshotStatus)
             .long("The columns are hash, revision, total keys, total size and version.\n"),
         &Command::new(
@@ -478,7 +479,7 @@ $ mechictl snapshot restore backup.db --data-dir=/var/lib/mechi
         )
         .flags(RESTORE_FLAGS)
         .persistent(&[
-            number("bump-revision", 1_000_000_000, "How much to increase the latest revision after restore"),
+            text("bump-revision", "auto", "How much to increase the latest revision after restore"),
             Flag::new(
                 "mark-compacted",
                 Kind::Bool(true),

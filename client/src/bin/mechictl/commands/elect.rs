@@ -42,7 +42,7 @@ async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line:
     wait_for_turn(session, &mut candidate, &mut interruption, SESSION_EXPIRED).await?;
 
     if !command_line.is_empty() {
-        return execute_and_leave(session, &candidate, "ELECT", command_line).await;
+        return execute_and_leave(session, &mut candidate, "ELECT", command_line).await;
     }
 
     let own = read_own_key(session, &candidate, &mut interruption).await?;

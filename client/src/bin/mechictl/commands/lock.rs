@@ -1,6 +1,6 @@
 //! `lock`: holds a lock until it is interrupted, or while a program runs.
 
-use super::execute::{command, ended, not_started};
+use super::execute::{command, ended, not_started, terminate};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
@@ -11,6 +11,7 @@ use mechi_client::pb::RangeResponse;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::process::ExitStatus;
+use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The default TTL of etcd's sessions in seconds.
@@ -36,7 +37,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     wait_for_turn(&session, &mut candidate, &mut interruption, "mutex: session is expired").await?;
 
     if !command_line.is_empty() {
-        return execute_and_leave(&session, &candidate, "LOCK", command_line).await;
+        return execute_and_leave(&session, &mut candidate, "LOCK", command_line).await;
     }
 
     let own = read_own_key(&session, &candidate, &mut interruption).await?;
@@ -107,7 +108,16 @@ pub(super) async fn hold(
     tokio::select! {
         biased;
         () = interruption => leave(session, candidate).await.map(drop),
-        _ = candidate.lease.lost() => Err(Exit::new(ERROR, expiry_message)),
+        () = lost(session, candidate) => Err(Exit::new(ERROR, expiry_message)),
+    }
+}
+
+/// Waits until the lock or the leadership is lost. etcdctl does not notice that its key is deleted.
+async fn lost(session: &Session, candidate: &mut Candidate) {
+    if session.program.imitates_etcdctl() {
+        candidate.lease.lost().await;
+    } else {
+        candidate.deposed().await;
     }
 }
 
@@ -125,14 +135,27 @@ async fn leave(session: &Session, candidate: &Candidate) -> Result<bool, Exit> {
     }
 }
 
-/// Runs a program, and then releases the lock or the leadership. Fails if that was lost before the program ended.
+/// Runs a program, and then releases the lock or the leadership. If that is lost first, ends the program and fails.
 pub(super) async fn execute_and_leave(
     session: &Session,
-    candidate: &Candidate,
+    candidate: &mut Candidate,
     kind: &str,
     words: &[Vec<u8>],
 ) -> Result<(), Exit> {
-    let outcome = execute(candidate, kind, words).await;
+    let outcome = match start(candidate, kind, words) {
+        Ok(mut child) => tokio::select! {
+            biased;
+            status = child.wait() => succeeded(status),
+            // etcdctl lets the program run on.
+            () = candidate.deposed(), if !session.program.imitates_etcdctl() => {
+                terminate(&mut child).await;
+                let message = "the command was ended, since its key expired or was deleted, or its lease could not be \
+                               renewed: another holder may have run at the same time";
+                return Err(Exit::new(ERROR, message));
+            }
+        },
+        Err(exit) => Err(exit),
+    };
     let has_lasted = leave(session, candidate).await?;
     outcome?;
 
@@ -162,9 +185,9 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
     })
 }
 
-/// Runs a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the lock
+/// Starts a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the lock
 /// or the leadership, which the program can use as a fencing token.
-async fn execute(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
+fn start(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result<Child, Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);
 
@@ -179,10 +202,15 @@ async fn execute(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result
         }
     }
 
-    match command.status().await {
+    command.spawn().map_err(|error| Exit::new(ERROR, not_started(program, &error)))
+}
+
+/// Fails with a program's exit code, unless that is 0.
+fn succeeded(status: std::io::Result<ExitStatus>) -> Result<(), Exit> {
+    match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Exit::new(exit_code(status), ended(status))),
-        Err(error) => Err(Exit::new(ERROR, not_started(program, &error))),
+        Err(error) => Err(Exit::new(ERROR, format!("wait for the command: {error}"))),
     }
 }
 

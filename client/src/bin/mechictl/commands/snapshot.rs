@@ -37,10 +37,12 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     let path = PathBuf::from(OsStr::from_bytes(path));
 
     let mut session = Session::open(call).await?;
-    if call.endpoints().len() > 1 {
+    if !call.program.imitates_etcdctl() && !call.flags.on("allow-stale") {
+        session = up_to_date_member(&session).await.map_err(|why| Exit::new(INTERRUPTED, why))?;
+    } else if call.endpoints().len() > 1 {
         let endpoints = call.endpoints().join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
-        session = up_to_date_member(&session).await.ok_or_else(|| Exit::new(INTERRUPTED, why))?;
+        return Err(Exit::new(INTERRUPTED, why));
     }
     // As with etcdctl, there is no time limit unless it is given.
     let client =
@@ -67,13 +69,12 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Chooses an endpoint that has applied all acknowledged writes. Returns `None` if there is no quorum, if the endpoints
-/// belong to different clusters, or when run as `etcdctl`. The user must then choose one endpoint.
-async fn up_to_date_member(session: &Session) -> Option<Session> {
-    if session.program.imitates_etcdctl() {
-        return None;
-    }
-
+/// Chooses an endpoint that has applied all acknowledged writes.
+///
+/// # Errors
+///
+/// No endpoint has a quorum, or the endpoints belong to different clusters.
+async fn up_to_date_member(session: &Session) -> Result<Session, &'static str> {
     let members: Vec<Session> = session.client.endpoints().iter().filter_map(|url| session.at(url).ok()).collect();
     // A linearizable read succeeds only after the member has caught up with the quorum.
     let responses = join_all(members.iter().map(|member| member.client.get_with(Get::key("health")))).await;
@@ -88,13 +89,17 @@ async fn up_to_date_member(session: &Session) -> Option<Session> {
         }
     }
 
-    let (cluster_id, chosen) = current.pop()?;
+    let (cluster_id, chosen) = current.pop().ok_or(
+        "nothing was saved, since no endpoint has shown that it has all acknowledged writes. If the cluster has no \
+         quorum, --allow-stale saves what one endpoint has: choose a new file for that",
+    )?;
     if current.iter().any(|(other, _)| *other != cluster_id) {
-        complain("the endpoints are of different clusters");
-        return None;
+        return Err("the endpoints are of different clusters");
     }
-    complain(&format!("saving the snapshot of {}", chosen.client.endpoints()[0]));
-    Some(chosen)
+    if session.client.endpoints().len() > 1 {
+        complain(&format!("saving the snapshot of {}", chosen.client.endpoints()[0]));
+    }
+    Ok(chosen)
 }
 
 /// Writes a snapshot to `part`, and renames that to `path`. Returns the server's version.
@@ -201,21 +206,21 @@ pub(super) fn restore(call: &Call) -> Result<(), Exit> {
 
 /// Returns by how much the restore raises the revision. Raising it requires both `--bump-revision` above 0 and
 /// `--mark-compacted`. Fails if the user explicitly enables one of the two and disables the other.
-fn revision_bump(call: &Call) -> Result<i64, Exit> {
+fn revision_bump(call: &Call) -> Result<&str, Exit> {
     let flags = &call.flags;
-    let bump = flags.number("bump-revision");
+    let bump = flags.text("bump-revision");
     let marks_compacted = flags.on("mark-compacted");
 
-    if bump < 0 {
+    if bump.starts_with('-') {
         return Err(bad_args("--bump-revision must not be negative"));
     }
-    if bump == 0 && marks_compacted && flags.changed("mark-compacted") {
+    if bump == "0" && marks_compacted && flags.changed("mark-compacted") {
         return Err(bad_args("--mark-compacted needs --bump-revision above 0"));
     }
-    if bump > 0 && !marks_compacted && flags.changed("bump-revision") {
+    if bump != "0" && !marks_compacted && flags.changed("bump-revision") {
         return Err(bad_args("--bump-revision needs --mark-compacted"));
     }
-    Ok(if marks_compacted { bump } else { 0 })
+    Ok(if marks_compacted { bump } else { "0" })
 }
 
 /// The path of the server's program: in mechictl's own directory if it exists there, or else a bare name to look up in

@@ -20,7 +20,7 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
         if name.is_empty() {
             return Err(bad_args("empty user name is not allowed"));
         }
-        (name.to_owned(), Some(password.to_owned()))
+        (name.to_owned(), Some(refuse_empty(call, password)?))
     } else {
         let password = new_password(call, &given)?;
         (given, Some(password))
@@ -33,10 +33,22 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
 
 fn new_password(call: &Call, name: &str) -> Result<String, Exit> {
     if call.flags.on("interactive") {
-        password::ask_new(name).map_err(bad_args)
-    } else {
-        password::read_word().map_err(bad_args)
+        return password::ask_new(name).map_err(bad_args);
     }
+
+    let line = password::read().map_err(bad_args)?;
+    if call.program.imitates_etcdctl() {
+        return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
+    }
+    refuse_empty(call, &line)
+}
+
+/// Refuses a password with which anyone could log in, except under the name `etcdctl`.
+fn refuse_empty(call: &Call, password: &str) -> Result<String, Exit> {
+    if password.is_empty() && !call.program.imitates_etcdctl() {
+        return Err(bad_args("the password is empty; a user who logs in only by certificate needs --no-password"));
+    }
+    Ok(password.to_owned())
 }
 
 pub(super) async fn delete(call: &mut Call) -> Result<(), Exit> {

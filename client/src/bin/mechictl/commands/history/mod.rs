@@ -38,8 +38,10 @@ async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
     let [key] = call.args() else { return Err(bad_args("history command needs a key")) };
     let key = key.clone();
 
+    let limit = if call.flags.changed("limit") { limit(call)? } else { usize::MAX };
+
     let session = Session::open(call).await?;
-    let changes = match session.client.history(key.clone().into()).await {
+    let mut changes = match session.client.history(key.clone().into()).await {
         Ok(response) => response.changes,
         Err(error) if error.kind() == Kind::Unimplemented => {
             return Err(Exit::new(ERROR, "this server does not know who changed its keys: only mechi does"));
@@ -53,12 +55,26 @@ async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
         note_compaction(page.compact_revision);
     }
 
+    changes.retain(|change| until(call).is_none_or(|until| change.revision <= until));
+    changes.drain(..changes.len().saturating_sub(limit));
+
     if call.flags.text("write-out") == "json" {
         say_json(list(&changes, change_json));
     } else {
         print_table(changes.iter().map(change_line));
     }
     Ok(())
+}
+
+/// The number of rows that `--limit` asks for.
+fn limit(call: &Call) -> Result<usize, Exit> {
+    let limit = usize::try_from(call.flags.number("limit")).ok().filter(|limit| (1..=HISTORY_ROWS_MAX).contains(limit));
+    limit.ok_or_else(|| bad_args(format!("--limit must be between 1 and {HISTORY_ROWS_MAX}")))
+}
+
+/// The newest revision that `--rev` asks for.
+fn until(call: &Call) -> Option<i64> {
+    Some(call.flags.number("rev")).filter(|revision| *revision > 0)
 }
 
 /// The keys that the argument and `--prefix` name; `None` if neither is given.
@@ -78,9 +94,7 @@ pub(super) fn keys(call: &Call) -> Result<Option<Keys>, Exit> {
 /// Lists the revisions that changed a range of keys, in the cluster or in a backup.
 async fn print_revisions(call: &mut Call) -> Result<(), Exit> {
     let keys = keys(call)?.ok_or_else(|| bad_args("history command needs a key or --prefix"))?;
-    let limit = usize::try_from(call.flags.number("limit")).ok().filter(|limit| (1..=HISTORY_ROWS_MAX).contains(limit));
-    let limit = limit.ok_or_else(|| bad_args(format!("--limit must be between 1 and {HISTORY_ROWS_MAX}")))?;
-    let until = Some(call.flags.number("rev")).filter(|revision| *revision > 0);
+    let (limit, until) = (limit(call)?, until(call));
 
     // Fetch one more row than the limit, to find out whether there are older revisions.
     let mut rows = match Origin::of(call) {

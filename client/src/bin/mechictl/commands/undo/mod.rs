@@ -79,7 +79,9 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     config.receive_bytes_max = UNDO_MESSAGE_BYTES_MAX;
     session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, etcdctl_message(&error)))?;
 
-    let mut report = Report::new(is_json, is_dry_run);
+    // A file or a pipe may be a log, which no secret must reach.
+    let shows_values = call.flags.on("values") || std::io::IsTerminal::is_terminal(&std::io::stdout());
+    let mut report = Report::new(is_json, is_dry_run, shows_values);
     let prepared = until_signal(prepare(call, &session, &wanted, &mut report))
         .await
         .map_err(|why| Exit::new(ERROR, format!("{why}\nNothing was changed.")))?;

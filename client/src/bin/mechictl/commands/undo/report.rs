@@ -66,6 +66,8 @@ struct Planned {
 /// Prints and counts what is planned and done.
 pub(super) struct Report {
     is_json: bool,
+    /// Whether values are printed, and not only their sizes.
+    shows_values: bool,
     shows_all: bool,
     planned: Planned,
     /// The planned changes that were not shown.
@@ -83,9 +85,10 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(is_json: bool, shows_all: bool) -> Self {
+    pub(super) fn new(is_json: bool, shows_all: bool, shows_values: bool) -> Self {
         Self {
             is_json,
+            shows_values,
             shows_all,
             planned: Planned::default(),
             hidden: 0,
@@ -152,10 +155,10 @@ impl Report {
 
         let mut states = Vec::new();
         if let Some(now) = now {
-            states.push(state(key, &now.value, now.lease));
+            states.push(state(key, &now.value, now.lease, self.shows_values));
         }
         if let Some(old) = &change.value {
-            states.push(state(key, old, change.lease));
+            states.push(state(key, old, change.lease, self.shows_values));
         }
         say!("{action:7}  {}  {}", shown(key), states.join(" -> "));
     }
@@ -236,10 +239,12 @@ impl Report {
 
 /// Formats a value as one short line. Hides the contents of secrets, and of Kubernetes objects, which may contain
 /// secrets.
-fn state(key: &[u8], value: &[u8], lease: i64) -> String {
+fn state(key: &[u8], value: &[u8], lease: i64, shows_values: bool) -> String {
     let text = match Object::read(value) {
         Some(object) => format!("({}, {} bytes)", shown(object.kind.as_bytes()), value.len()),
-        None if objects::is_opaque(key, value) || is_secret(key, value) => format!("({} bytes)", value.len()),
+        None if !shows_values || objects::is_opaque(key, value) || is_secret(key, value) => {
+            format!("({} bytes)", value.len())
+        }
         None if value.len() <= UNDO_SHOWN_BYTES_MAX => quote(value),
         None => format!("{}... ({} bytes)", quote(&value[..UNDO_SHOWN_BYTES_MAX]), value.len()),
     };

@@ -16,10 +16,18 @@ use mechi_text::size::{parse_bytes, rounded_bytes, shown_bytes};
 use serde_json::{Value, json};
 
 pub(crate) async fn set(call: &mut Call) -> Result<(), Exit> {
-    let rule = rule_from_flags(call)?;
+    let named = rule_from_flags(call)?;
 
     let session = Session::open(call).await?;
     let old_rules = existing(&session.client).await?;
+    let rule = match old_rules.iter().find(|old| old.prefix == named.prefix && old.depth == named.depth) {
+        Some(old) => with_unnamed_limits(call, named, old),
+        None => named,
+    };
+    if rule.keys == 0 && rule.bytes == 0 && rule.write_rate == 0 {
+        return Err(bad_args("name a limit with --keys, --bytes or --write-rate; `quota delete` removes a rule"));
+    }
+
     replace(&session.client, &rule, &old_rules).await?;
     say!("Quota rule {} set", pattern(&rule));
 
@@ -35,11 +43,19 @@ fn rule_from_flags(call: &Call) -> Result<QuotaRule, Exit> {
     let keys = u64::try_from(flags.number("keys")).map_err(|_| bad_args("--keys must not be negative"))?;
     let bytes = size("bytes")?;
     let write_rate = size("write-rate")?;
-    if keys == 0 && bytes == 0 && write_rate == 0 {
-        return Err(bad_args("name a limit with --keys, --bytes or --write-rate; `quota delete` removes a rule"));
-    }
 
     Ok(QuotaRule { keys, bytes, write_rate, only_reports: flags.on("report-only"), ..without_limits })
+}
+
+/// Completes the rule of the command line with the limits of the `old` one that no flag names.
+fn with_unnamed_limits(call: &Call, named: QuotaRule, old: &QuotaRule) -> QuotaRule {
+    let pick = |flag, named, old| if call.flags.changed(flag) { named } else { old };
+    QuotaRule {
+        keys: pick("keys", named.keys, old.keys),
+        bytes: pick("bytes", named.bytes, old.bytes),
+        write_rate: pick("write-rate", named.write_rate, old.write_rate),
+        ..named
+    }
 }
 
 /// Warns if a new rule is already at its limit or matches no key, since either may be a mistake. Ignores a failure to
