@@ -52,7 +52,8 @@ def test_each_change_of_the_members_returns_the_new_list(tmp_path: Path) -> None
             transfer = json.dumps({"targetID": first["member"]["ID"]})
             eventually("the new member votes", lambda: post(port, "maintenance/transfer-leadership", transfer).ok)
             eventually("a put under the new leader", lambda: "header" in attempt(port, "Put", key="YQ=="))
-    with running(tmp_path, *peer_flags(own), f"--data-dir={port}", "--force-new-cluster") as alone:
+    forced = ["--force-new-cluster", "--assume-lost=b"]
+    with running(tmp_path, *peer_flags(own), f"--data-dir={port}", *forced) as alone:
         assert len(call(alone, "MemberList", linearizable=True)["members"]) == 1
 
 

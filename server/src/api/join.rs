@@ -2,6 +2,7 @@
 
 use super::current_member::CurrentMember;
 use crate::admission::request_budget::bodies;
+use crate::config::safeguards::Safeguards;
 use crate::limits::JOIN_REQUEST_BYTES_MAX;
 use crate::member::join::admit::{PATH, admit};
 use crate::tls::Sides;
@@ -15,9 +16,9 @@ use http::StatusCode;
 use mechi_core::outcome::Error;
 
 /// The route for requests to join. Any failure gets the status 403, with the reason as text.
-pub fn router(current: CurrentMember, tls: Sides) -> Router {
+pub fn router(current: CurrentMember, tls: Sides, safeguards: Safeguards) -> Router {
     let handler = move |body: Bytes| async move {
-        let response = respond(&current, &tls, &body).await;
+        let response = respond(&current, &tls, &safeguards, &body).await;
         response.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}\n")))
     };
 
@@ -28,9 +29,9 @@ pub fn router(current: CurrentMember, tls: Sides) -> Router {
 }
 
 /// Admits a new member. The request and the response are JSON.
-async fn respond(current: &CurrentMember, tls: &Sides, body: &[u8]) -> Result<String> {
+async fn respond(current: &CurrentMember, tls: &Sides, safeguards: &Safeguards, body: &[u8]) -> Result<String> {
     let request = serde_json::from_slice(body).context("read the request")?;
     let member = current.handle().ok_or(Error::Stopped)?;
-    let admission = admit(&member, tls, &request).await?;
+    let admission = admit(&member, tls, safeguards, &request).await?;
     Ok(serde_json::to_string(&admission)?)
 }

@@ -117,6 +117,15 @@ impl Setup {
         Ok(Some(Arc::new(Self { config: backups, memory_limit: config.memory_limit, target })))
     }
 
+    /// Whether the target has backups of a cluster with this id. It blocks until the target has answered.
+    ///
+    /// # Errors
+    ///
+    /// The target cannot be listed.
+    pub fn has_cluster(&self, id: u64) -> Result<bool> {
+        Ok(layout::Cluster::all(&self.target)?.iter().any(|cluster| cluster.id == id))
+    }
+
     /// Makes the tap after recovery. `state` is the recovered state, and `kept` are the log entries that are still in
     /// memory.
     pub fn tap(&self, state: &State, kept: &[Entry]) -> Arc<Tap> {

@@ -9,7 +9,6 @@ use crate::backup::restore::{self, Restored};
 use crate::backup::target::{Target, User};
 use crate::backup::{coverage, now_ms, probe, undone_changes};
 use crate::config::backup::Location;
-use crate::etcd_files::RESTORE_BUMP;
 use crate::etcd_files::import::alarm_notes;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder;
@@ -148,8 +147,8 @@ pub(super) struct Restore {
     #[arg(long, value_name = "URLS", conflicts_with = "snapshot_file")]
     initial_advertise_peer_urls: Option<OsString>,
     /// Raise the revision by so much and compact all older ones, so that clients read everything again
-    #[arg(long, value_name = "N", default_value_t = RESTORE_BUMP, conflicts_with = "snapshot_file")]
-    bump_revision: i64,
+    #[arg(long, value_name = "N", default_value = "auto", conflicts_with = "snapshot_file")]
+    bump_revision: String,
 }
 
 /// Runs the command; `args` are those after `backup`.

@@ -3,7 +3,7 @@
 use super::{action, output};
 use crate::config::Config;
 use crate::etcd_files::create::Place;
-use crate::etcd_files::import::{Import, Uncommitted, Wanted};
+use crate::etcd_files::import::{Bump, Import, Uncommitted, Wanted};
 use crate::member::bootstrap::Bootstrap;
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -20,7 +20,7 @@ Examples:
   mechi import backup.db --data-dir=/var/lib/mechi
   mechi import /var/lib/etcd --data-dir=/var/lib/mechi";
 
-/// Make a member's data directory from a snapshot, or from the data directory of an etcd 3.4 to 3.7 that is stopped
+/// Make a member's data directory from a snapshot, or from the data directory of an etcd 3.4 to 3.8 that is stopped
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
 #[command(bin_name = "mechi import", no_binary_name = true, after_help = EXAMPLES)]
 pub(super) struct Arguments {
@@ -45,9 +45,9 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
     /// Bump the revision by this amount and compact all older ones, so that clients that know later revisions than
-    /// a backup read everything again
-    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
-    bump_revision: i64,
+    /// a backup read everything again; `auto` chooses the amount
+    #[arg(long, value_name = "N", default_value = "0")]
+    bump_revision: Bump,
     /// Import a file without a checksum, as one that was copied from a data directory
     #[arg(long)]
     skip_hash_check: bool,

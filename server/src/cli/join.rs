@@ -8,6 +8,7 @@ use super::action::{self, Action};
 use crate::auth::tokens::hash;
 use crate::config::flags::Flags;
 use crate::config::reading::{Defaults, Invocation};
+use crate::config::safeguards::Safeguards;
 use crate::config::urls::{self, Url};
 use crate::limits::JOIN_TIMEOUT;
 use crate::member::join::admit::{self, Admission, ByRole, Certificates, Request};
@@ -36,6 +37,9 @@ Usage: mechi join URL --token TOKEN [flags of the member]
 The member's name is this machine's, and it listens on ports 2379 and 2380 of the address from which it reaches URL. Its keys and
 certificates are in join/ of the data directory. The usual flags change all of that (mechi --help). With --peer-cert-file the
 member uses its own certificates, and can join through any member.
+
+The member inherits the rules and limits of the member at URL. If that one has revocation lists, keys for tokens, or backups, the
+join is refused unless this command has the same flags.
 
 Start the member later with the same command, or as any other member with its --data-dir; the token is no longer needed then.
 
@@ -165,16 +169,21 @@ impl<'a> CommandLine<'a> {
         let mut defaults = addresses(flags, url, socket.local_addr()?.ip());
         defaults.insert("name".into(), flags.get("name").into());
 
+        // Later starts need these flags, too.
+        let own_safeguards = Safeguards::of(flags).local;
+        defaults.extend(own_safeguards.clone());
+
         let mut request = Request {
             secret: token.secret.clone(),
             name: flags.get("name").into(),
             peer_urls: advertised(&defaults, "initial-advertise-peer-urls")?,
             client_urls: advertised(&defaults, "advertise-client-urls")?,
             signing_requests: None,
+            safeguards: own_safeguards.into_keys().collect(),
         };
         let mut new_files = Files::new();
         let needs_certificates = url.is_secure() && flags.get("peer-cert-file").is_empty();
-        let Admission { initial_cluster, certificates } = if needs_certificates {
+        let Admission { initial_cluster, certificates, safeguards } = if needs_certificates {
             let peer = new_key("peer.key", &mut new_files)?;
             let server = new_key("server.key", &mut new_files)?;
             request.signing_requests = Some(ByRole { peer, server });
@@ -183,14 +192,14 @@ impl<'a> CommandLine<'a> {
             self.ask_as_member(&request, &defaults).await?
         };
 
+        defaults.extend(safeguards);
         defaults.insert("initial-cluster".into(), initial_cluster);
         defaults.insert("initial-cluster-state".into(), "existing".into());
-        if let Some(Certificates { own, members_ca, clients_ca, rules }) = certificates {
+        if let Some(Certificates { own, members_ca, clients_ca }) = certificates {
             new_files.extend([("peer.crt", own.peer), ("server.crt", own.server), ("members-ca.crt", members_ca)]);
             if !clients_ca.is_empty() {
                 new_files.push(("clients-ca.crt", clients_ca));
             }
-            defaults.extend(rules);
         }
 
         new_files.push((TOKEN_FILE, self.token_hash()));
@@ -224,7 +233,9 @@ impl<'a> CommandLine<'a> {
         let url = &self.url;
         match status {
             200 => serde_json::from_slice(body).with_context(|| format!("read the response of {url}")),
-            404 => bail!("{url} is not a peer URL of a member that machines can join through"),
+            404 => {
+                bail!("{url} is not a peer URL of a member that machines can join through, or it runs 0.4.0 or older")
+            }
             _ => bail!("{url} refuses: {}", String::from_utf8_lossy(body).trim()),
         }
     }
@@ -242,7 +253,7 @@ impl<'a> CommandLine<'a> {
 
 /// Makes a key, adds it to `new_files` under `name`, and returns its signing request.
 fn new_key(name: &'static str, new_files: &mut Files) -> Result<String> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     new_files.push((name, key.serialize_pem()));
     Ok(CertificateParams::default().serialize_request(&key)?.pem()?)
 }

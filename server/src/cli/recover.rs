@@ -2,13 +2,13 @@
 
 use super::{action, join, output};
 use crate::config::Config;
-use crate::etcd_files::RESTORE_BUMP;
 use crate::member::bootstrap::Bootstrap;
 use crate::member::recover::{Reach, Stopped};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::{self, folder::refuse_foreign};
 use crate::tls::Sides;
 use anyhow::{Context, Result, ensure};
+use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 
 /// The flag that begins the new cluster. Without it, the command changes nothing.
@@ -24,14 +24,14 @@ of one of them. Writes that only other members hold are lost. While a majority s
    --new-cluster.
 4. Start that member as before. Then add the others with `mechictl member add`, each with an empty data directory.
 
-With --new-cluster the command first asks the other members, and refuses if the old cluster runs or may run. Only a refused
-connection proves that a member is stopped. Name members whose machines are gone in --assume-lost=NAME,...
+With --new-cluster the command first asks the other members, and refuses if the old cluster runs or may run. A member that
+does not answer may be running behind a firewall. So name all that you know to be stopped in --assume-lost=NAME,...
 
 Usage: mechi recover [flags of the member] [--new-cluster]
 
 Example:
   mechi recover --data-dir=/var/lib/mechi
-  mechi recover --data-dir=/var/lib/mechi --new-cluster
+  mechi recover --data-dir=/var/lib/mechi --new-cluster --assume-lost=m2,m3
 ";
 
 /// Runs the command; `args` are those after `recover`.
@@ -59,15 +59,17 @@ async fn recover_member(config: &Config, wants_new_cluster: bool) -> Result<Stri
 
     let tls = Sides::load(config)?.peers;
     let bootstrap = Bootstrap::find(config, tls.as_deref()).await?;
-    let stopped = Stopped::open(config, &bootstrap)?;
 
-    let mut text = describe(config, &stopped);
     if !wants_new_cluster {
+        let mut text = describe(config, Reach::read(config, &bootstrap)?);
         text += "nothing was changed: `mechi recover --help` says how to choose the member to continue with\n";
         text += "--new-cluster would lose the writes that only other members hold\n";
         return Ok(text);
     }
 
+    refuse_other_user(config)?;
+    let stopped = Stopped::open(config, &bootstrap)?;
+    let text = describe(config, stopped.reach());
     ensure!(
         !stopped.is_alone(config)?,
         "this member is the only one of its cluster, and so a majority: nothing is lost, and it can be started as it is"
@@ -76,9 +78,20 @@ async fn recover_member(config: &Config, wants_new_cluster: bool) -> Result<Stri
     Ok(text + &begin(stopped)?)
 }
 
+/// Refuses to write files that the member's user could not open.
+fn refuse_other_user(config: &Config) -> Result<()> {
+    let folder = config.data_dir.join("member");
+    let owner = folder.metadata().with_context(|| format!("stat {}", folder.display()))?.uid();
+    ensure!(
+        owner == rustix::process::geteuid().as_raw(),
+        "{} belongs to user {owner}, who could not open the new files: run this as that user",
+        folder.display()
+    );
+    Ok(())
+}
+
 /// Says how far the member's WAL reaches.
-fn describe(config: &Config, stopped: &Stopped) -> String {
-    let Reach { term, last, committed } = stopped.reach();
+fn describe(config: &Config, Reach { term, last, committed }: Reach) -> String {
     let uncommitted = last - committed;
     format!(
         "{}: the WAL ends at term {term}, entry {last}; {uncommitted} of its entries may not have been acknowledged\n",
@@ -89,9 +102,9 @@ fn describe(config: &Config, stopped: &Stopped) -> String {
 /// Begins the new cluster, and says what the operator has to do next.
 fn begin(stopped: Stopped) -> Result<String> {
     let others = stopped.others();
-    let cluster = stopped.begin_anew(RESTORE_BUMP).context("begin the new cluster")?;
+    let cluster = stopped.begin_anew().context("begin the new cluster")?;
     let mut text = format!(
-        "began cluster {cluster:x} with this member alone; its revision is {RESTORE_BUMP} higher, so that clients read \
+        "began cluster {cluster:x} with this member alone; its revision is far higher, so that clients read \
          everything again\nlost: writes that only other members hold\n"
     );
 

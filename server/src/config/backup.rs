@@ -82,8 +82,15 @@ impl fmt::Display for Location {
 }
 
 /// The flags that [`backups`] reads.
-pub(super) const FLAGS: [&str; 6] =
-    ["backup-to", "backup-key-file", "backup-interval", "backup-full-interval", "backup-retention", "backup-rate"];
+pub(super) const FLAGS: [&str; 7] = [
+    "backup-to",
+    "backup-key-file",
+    "backup-unencrypted",
+    "backup-interval",
+    "backup-full-interval",
+    "backup-retention",
+    "backup-rate",
+];
 
 /// Reads the flags; `None` without `--backup-to`.
 pub(super) fn backups(flags: &Flags) -> Result<Option<Backups>, String> {
@@ -114,12 +121,21 @@ pub(super) fn backups(flags: &Flags) -> Result<Option<Backups>, String> {
     };
     let retention = duration("backup-retention")?;
 
-    match flags.get("backup-to") {
-        "" if key_file.is_some() => Err("--backup-key-file needs --backup-to: without it, no backups are made".into()),
-        "" => Ok(None),
-        to => {
-            let to = to.parse().map_err(|why| format!("--backup-to {why}"))?;
-            Ok(Some(Backups { to, key_file, interval, full_interval, retention, bytes_per_second }))
+    if flags.get("backup-to").is_empty() {
+        return match FLAGS.into_iter().find(|name| flags.is_changed(name)) {
+            Some(name) => Err(format!("--{name} needs --backup-to: without it, no backups are made")),
+            None => Ok(None),
+        };
+    }
+
+    let to = flags.get("backup-to").parse().map_err(|why| format!("--backup-to {why}"))?;
+    match (&key_file, flags.is_changed("backup-unencrypted")) {
+        (Some(_), true) => Err("--backup-key-file and --backup-unencrypted exclude each other".into()),
+        (None, false) if matches!(to, Location::Bucket { .. }) => {
+            Err("backups to a bucket would leave this machine unencrypted, with all secrets in the store: set \
+             --backup-key-file, or accept that with --backup-unencrypted"
+                .into())
         }
+        _ => Ok(Some(Backups { to, key_file, interval, full_interval, retention, bytes_per_second })),
     }
 }

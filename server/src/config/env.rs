@@ -19,6 +19,12 @@ pub fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
+/// The variables of the flags that etcd lacks.
+pub fn only_own(env: &[(String, String)]) -> Vec<(String, String)> {
+    let is_own = |name: &str| FLAGS.iter().any(|flag| flag.is_own() && variable(flag.name) == bare_name(name));
+    env.iter().filter(|(name, _)| is_own(name)).cloned().collect()
+}
+
 /// The path of the config file, if a variable names one.
 pub fn config_file(env: &[(String, String)]) -> Option<String> {
     let (_, value) = env.iter().find(|(name, _)| bare_name(name) == "ETCD_CONFIG_FILE")?;

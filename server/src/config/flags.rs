@@ -181,6 +181,31 @@ impl Flags {
         }
     }
 
+    /// Unsets the flags that etcd has, too.
+    pub fn only_own(mut self) -> Self {
+        let is_own = |name: &str| table::find(name).is_some_and(Flag::is_own);
+        self.values.retain(|name, _| is_own(name));
+        self.typed.retain(|name| is_own(name));
+        self.malformed.retain(|name| is_own(name));
+        self
+    }
+
+    /// Adds flags and variables to the values of a config file. One that the file sets otherwise is refused.
+    pub fn add(&mut self, beside: Self, findings: &mut Findings) {
+        self.typed.extend(beside.typed);
+        self.malformed.extend(beside.malformed);
+
+        for (name, setting) in beside.values {
+            let kind = table::find(name).expect("only flags of the table are set").kind;
+            if self.values.get(name).is_some_and(|in_file| !kind.same(&in_file.value, &setting.value)) {
+                findings.refused.push(format!(
+                    "--{name} has one value in the config file, and another in a flag or variable: remove one of them"
+                ));
+            }
+            self.values.entry(name).or_insert(setting);
+        }
+    }
+
     /// Notes that a value of the flag was refused, so that follow-up errors from its default are suppressed.
     pub fn set_malformed(&mut self, flag: &'static Flag) {
         self.malformed.insert(flag.target().name);

@@ -28,6 +28,7 @@ pub mod logs;
 pub mod memory;
 pub mod notice;
 pub mod reading;
+pub mod safeguards;
 pub mod startup;
 pub mod table;
 pub mod pasted_text;
@@ -163,6 +164,8 @@ pub struct Config {
     pub scrub_period: Duration,
     /// Continuous backups, if they are made.
     pub backups: Option<backup::Backups>,
+    /// The settings that a machine needs to join this member.
+    pub safeguards: safeguards::Safeguards,
     /// Whether files are written without waiting for the disk: a power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
 

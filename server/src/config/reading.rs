@@ -49,14 +49,17 @@ pub fn read(args: &[String], env: &[(String, String)], defaults: &Defaults, chec
         return Invocation::Version;
     }
 
-    // As in etcd, a config file replaces both the command line and the variables.
+    // As in etcd, a config file replaces etcd's flags and variables. No deployment relies on that for Mechi's own.
     let path = match flags.get("config-file") {
         "" => env::config_file(env),
         path => Some(path.to_string()),
     };
     match path {
         Some(path) => {
+            let mut own = flags.only_own();
+            env::apply(&mut own, &env::only_own(env), &mut findings);
             flags = file::read(&path, &mut findings);
+            flags.add(own, &mut findings);
             let notice = Notice::info(
                 "loaded server configuration, other configuration command line flags and environment variables will be \
                  ignored if provided",

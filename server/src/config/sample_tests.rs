@@ -124,3 +124,51 @@ fn the_sample_of_variables_means_the_same_however_it_is_saved() {
         assert_eq!(changed, [("name", "node-1")], "{saved}");
     }
 }
+
+/// A value of the flag's kind that is not its default.
+fn other_value(flag: &Flag) -> String {
+    use super::value::Kind::*;
+
+    match (flag.name, flag.kind) {
+        ("auto-compaction-mode", _) => "revision".into(),
+        ("bcrypt-cost", _) => "7".into(),
+        ("tls-max-version", _) => "TLS1.2".into(),
+        ("log-rotation-config-json", _) => r#"{"maxsize": 7}"#.into(),
+        (_, Bool) => (flag.default != "true").to_string(),
+        (_, Int | Uint | Uint32) => "77".into(),
+        (_, Duration) => "777ms".into(),
+        (_, Bytes) => "77MiB".into(),
+        (_, Text | Strings) => "other".into(),
+        (_, Urls | UrlsOrStar) => "http://localhost:77".into(),
+        (_, Choice(choices) | QuotedChoice(choices)) => {
+            choices.iter().rfind(|it| **it != flag.default).unwrap().to_string()
+        }
+    }
+}
+
+/// etcd's flags without a meaning here are those that the table calls inert or ignored.
+#[test]
+fn every_other_flag_changes_the_configuration_or_is_refused() {
+    // Some flags only tune a feature, or allow it. Each of these lines turns some on.
+    const BASES: [&str; 5] = [
+        "--auto-tls --listen-client-urls=https://localhost:1 --advertise-client-urls=https://localhost:1",
+        "--auto-compaction-retention=1 --enable-distributed-tracing --enable-log-rotation --log-outputs=mechi.log",
+        "--listen-client-urls=http://0.0.0.0:1 --advertise-client-urls=http://192.0.2.1:1",
+        "--discovery-srv=example.test",
+        "--peer-cert-file=a --peer-key-file=b --peer-trusted-ca-file=c --listen-peer-urls=https://localhost:1",
+    ];
+    let configure = |flags: Vec<String>| match super::reading::read(&flags, &[], &Default::default(), |_| Ok(())) {
+        super::reading::Invocation::Member(reading) => {
+            reading.config.map(|it| Config { safeguards: Default::default(), ..it })
+        }
+        other => panic!("{other:?}"),
+    };
+    let has_effect = |flag: &Flag, base: &str| {
+        let base = Vec::from_iter(base.split(' ').map(str::to_owned));
+        let changed = configure([base.clone(), vec![format!("--{}={}", flag.name, other_value(flag))]].concat());
+        changed != configure(base)
+    };
+
+    let idle = acting().filter(|flag| !BASES.iter().any(|base| has_effect(flag, base)));
+    assert_eq!(Vec::from_iter(idle.map(|flag| flag.name)), [""; 0]);
+}

@@ -119,7 +119,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Member, "max-snapshots", Uint, "5", Inert, "Snapshot files to retain (deprecated by etcd)."),
     flag(Member, "max-wals", Uint, "5", Inert, "WAL files to retain; Mechi keeps what recovery needs."),
     flag(Member, "memory-mlock", Bool, "false", Inert, "Keep the database's pages in RAM."),
-    flag(Member, "quota-backend-bytes", Int, "0", Acts, "Quota of live data in bytes, above which writes are refused; 0 derives it from the disk's size, -1 means no quota."),
+    flag(Member, "quota-backend-bytes", Int, "0", Acts, "Quota of live data in bytes, above which writes are refused; with 0 or -1, only the disk sets a limit."),
     flag(Member, "backend-bbolt-freelist-type", Text, "map", Inert, "bbolt's freelist; Mechi has none."),
     flag(Member, "backend-batch-interval", Duration, "0s", Inert, "bbolt's commit interval; Mechi has none."),
     flag(Member, "backend-batch-limit", Int, "0", Inert, "bbolt's commit size; Mechi has none."),
@@ -230,6 +230,7 @@ pub static FLAGS: &[Flag] = &[
     flag(Mechi, "lease-checkpoint-interval", Duration, "5m0s", Acts, "Interval of checkpoints of each lease's remaining TTL; after a restart a lease resumes from the last one."),
     flag(Mechi, "backup-to", Text, "", Acts, "Directory or s3://BUCKET/PREFIX for continuous backups; set it on all members. S3 is configured by the AWS_ variables."),
     flag(Mechi, "backup-key-file", Text, "", Acts, "File with a key of 32 bytes (raw, hex or base64) that encrypts the backups."),
+    flag(Mechi, "backup-unencrypted", Bool, "false", Acts, "Allow backups to a bucket without --backup-key-file: everyone who can read the bucket can read all data."),
     flag(Mechi, "backup-interval", Duration, "5s", Acts, "Time between two writes of the newest changes to the backup."),
     flag(Mechi, "backup-full-interval", Duration, "24h0m0s", Acts, "Time between two full copies."),
     flag(Mechi, "backup-retention", Duration, "168h0m0s", Acts, "How far back a restore can reach; the last proven backup always stays."),
@@ -244,9 +245,9 @@ pub static FLAGS: &[Flag] = &[
     flag(Unsafe, "force-new-cluster", Bool, "false", Acts, "Force a new cluster with this member's data, as `mechi recover` does. It acts once, and again only after a start without it."),
     flag(Unsafe, "takeover-drop-v2", Bool, "false", Acts, "Take over from etcd without the keys of its v2 API."),
     flag(Unsafe, "takeover-trust-data", Bool, "false", Acts, "Take over with these keys, unconfirmed."),
-    flag(Unsafe, "assume-lost", Strings, "", Acts, "Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery, the first start after a restore, or a new cluster at their URLs."),
+    flag(Unsafe, "assume-lost", Strings, "", Acts, "Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery, a first start without them, or a new cluster at their URLs."),
 
-    flag(Misc, "config-file", Text, "", Acts, "Path to a config file in YAML or JSON; all other flags and variables are then ignored."),
+    flag(Misc, "config-file", Text, "", Acts, "Path to a config file in YAML or JSON; etcd's other flags and variables are then ignored."),
     flag(Misc, "version", Bool, "false", Acts, "Print the version and exit."),
 
     flag(Hidden, "discovery", Text, "", Refused(NO_DISCOVERY), ""),
@@ -323,6 +324,14 @@ impl Flag {
         match self.effect {
             Effect::Alias(of) => find(of).expect("a test checks that every alias has its target in the table"),
             _ => self,
+        }
+    }
+
+    /// Whether etcd lacks this flag.
+    pub fn is_own(&self) -> bool {
+        match self.group {
+            Group::Unsafe => !matches!(self.name, "unsafe-no-fsync" | "force-new-cluster"),
+            group => group == Group::Mechi,
         }
     }
 

@@ -138,6 +138,7 @@ fn read_all(reader: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
         snapshot_log_bytes: reader.unwrap_or_refuse(&["snapshot-log-bytes"], snapshot_log_bytes(flags)),
         scrub_period: reader.unwrap_or_refuse(&["scrub-period"], scrub_period(flags)),
         backups: reader.unwrap_or_refuse(&backup::FLAGS, backup::backups(flags)),
+        safeguards: super::safeguards::Safeguards::of(flags),
         unsafe_no_fsync: reader.boolean("unsafe-no-fsync"),
 
         // Settings that affect what is logged.

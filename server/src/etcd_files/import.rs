@@ -20,6 +20,27 @@ use ring::digest::{self, Digest, SHA256};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+/// The value of `--bump-revision`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bump {
+    /// By this number, which is not negative.
+    By(i64),
+    /// Beyond the revisions that clients have seen.
+    Auto,
+}
+
+impl std::str::FromStr for Bump {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.parse() {
+            Ok(bump @ 0..) => Ok(Self::By(bump)),
+            _ if text == "auto" => Ok(Self::Auto),
+            _ => Err("it must be `auto`, or a number that is not negative"),
+        }
+    }
+}
+
 /// What to import, and which losses and risks the operator accepts.
 #[derive(Clone, Debug)]
 pub struct Wanted {
@@ -29,8 +50,8 @@ pub struct Wanted {
     pub wal_dir: Option<PathBuf>,
     /// The number of members of the new cluster.
     pub members: usize,
-    /// The number by which the revision is raised.
-    pub bump: i64,
+    /// How far the revision is raised.
+    pub bump: Bump,
     /// Whether to import only the database, and lose the requests that are only in the WAL.
     pub without_wal: bool,
     /// Whether a file may lack its checksum.
@@ -84,7 +105,13 @@ impl Import {
             Kind::Directory { installed } => import_wal(wanted, &mut content, installed)?,
         };
 
-        content.finish(wanted.bump)?;
+        let bump = match wanted.bump {
+            Bump::By(bump) => bump,
+            Bump::Auto if wanted.members == 1 => super::bump_by_clock(content.state.mvcc.revision()),
+            // Each member is restored by a command of its own, and all must arrive at the same revision.
+            Bump::Auto => super::RESTORE_BUMP,
+        };
+        content.finish(bump)?;
         let fingerprint = fingerprint(&content).with_context(reading)?;
 
         notes.extend(alarm_notes(&content.state.alarms.list(AlarmType::None)));

@@ -31,6 +31,7 @@ use crate::pipeline::wal_stage::{WalHandle, WalThread, wal_queue};
 use crate::read::{Reads, Views};
 use crate::storage::disk::RealDisk;
 use crate::storage::health::DiskHealth;
+use crate::storage::layout::MEMBER_DIR;
 use crate::storage::pinned_files::Pins;
 use crate::storage::recovery::{self, Opened, Settings};
 use crate::storage::space::Space;
@@ -141,6 +142,7 @@ impl Member {
             apply_stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN_CONTEXT)?;
         let wal_stage = WalThread {
             wal,
+            folders: [MEMBER_DIR, recovery::WAL_DIR].map(|folder| parts.disk.resolve(folder)),
             snapshot: snapshot_index,
             queue: wal_queue,
             driver: parts.driver.clone(),

@@ -8,16 +8,12 @@ use crate::peer::Transport;
 use anyhow::{Error, Result};
 use mechi_net::http;
 use serde::de::DeserializeOwned;
-use std::io::ErrorKind;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 /// Why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The machine refused the connection. Only this proves that no member listens there.
-    #[error("connection refused")]
-    Refused,
     /// The name lookup, the connection or the TLS handshake failed.
     #[error("{0}")]
     Unreachable(String),
@@ -28,10 +24,7 @@ pub enum Failure {
 
 /// Gets `path` from one peer URL; returns the response's code and body.
 pub(super) async fn get(url: &Url, transport: Transport<'_>, path: &str) -> Result<(u16, Vec<u8>), Failure> {
-    let stream = transport.dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
-        ErrorKind::ConnectionRefused => Failure::Refused,
-        _ => Failure::Unreachable(error.to_string()),
-    })?;
+    let stream = transport.dial(url, b"http/1.1").await.map_err(|error| Failure::Unreachable(error.to_string()))?;
 
     let patience = transport.timeouts.first_response(url);
     let no_body = "";

@@ -1,8 +1,8 @@
 //! Finds out what runs at the peer URLs of other members, for the guards of a start and of a recovery.
 //!
 //! These safety checks must know whether other members are running. If a running member were considered stopped, two
-//! clusters could accept writes. So a reply distinguishes "stopped" from "unknown". A refused connection proves that
-//! nothing listens at a URL, while a timeout, a failed lookup or a failed handshake proves nothing.
+//! clusters could accept writes. So only an answer counts. A failure proves nothing, not even a refused connection,
+//! which a firewall can cause. A member that does not answer may run, until the operator names it as lost.
 //!
 //! [`survey()`] uses ordinary HTTP requests, which need no member identity, and distinguishes every version of Mechi
 //! from etcd. A [`Census`] sorts the replies into members that are running and members that may be.
@@ -47,7 +47,7 @@ pub enum Found {
 pub struct Reply {
     /// The member that was expected there.
     pub id: u64,
-    /// Its name; empty if it never started.
+    /// Its name; empty if it is not known.
     pub name: String,
     /// The URL.
     pub url: Url,
@@ -85,13 +85,20 @@ pub async fn survey(
     let mut questions = Vec::new();
     for (member, urls) in members {
         for url in urls {
-            questions.push(ask_one(member.id, member.name.clone(), url));
+            questions.push(ask_one(member.id, name_of(member, &url, config), url));
         }
     }
 
     let mut replies = join_all(questions).await;
     replies.retain(|reply| reply.info().is_none_or(|info| info.process != *PROCESS));
     replies
+}
+
+/// The name by which the operator knows the member at `url`. Until the member has published one, only the flags have it.
+fn name_of(member: &pb::Member, url: &Url, config: &Config) -> String {
+    let in_flags =
+        config.initial_cluster.iter().flatten().find(|(_, urls)| member.name.is_empty() && urls.contains(url));
+    in_flags.map_or(&member.name, |(name, _)| name).clone()
 }
 
 /// A member's peer URLs in the list of members.
@@ -211,12 +218,12 @@ impl fmt::Display for Reply {
     }
 }
 
-/// The members of one cluster that run or may run, by id. All others are known to be stopped.
+/// The members of one cluster that run or may run, by id. At the URLs of all others, another process has answered.
 #[derive(Debug, Default)]
 pub struct Census<'a> {
     /// Those that have responded.
     pub running: BTreeMap<u64, &'a Reply>,
-    /// Those that have neither responded nor refused the connection.
+    /// Those that have not.
     pub unknown: BTreeMap<u64, &'a Reply>,
 }
 
@@ -226,7 +233,7 @@ impl<'a> Census<'a> {
         let mut census = Self::default();
         for reply in replies {
             match &reply.found {
-                Found::Failed(Failure::Refused) | Found::Blank => None,
+                Found::Blank => None,
                 Found::Failed(_) => census.unknown.insert(reply.id, reply),
                 Found::Loading => census.running.insert(reply.id, reply),
                 Found::Member(_) | Found::Etcd if !belongs(reply) => None,
@@ -259,8 +266,11 @@ pub fn describe<'a>(replies: impl IntoIterator<Item = &'a Reply>) -> String {
 
 /// Returns the current `--assume-lost` flag, extended by the members of these replies.
 pub fn override_flag<'a>(config: &Config, replies: impl IntoIterator<Item = &'a Reply>) -> String {
-    let names = config.assumed_lost.iter().cloned().chain(replies.into_iter().map(Reply::label));
-    format!("--assume-lost={}", names.collect::<Vec<_>>().join(","))
+    let mut names = config.assumed_lost.clone();
+    names.extend(replies.into_iter().map(Reply::label));
+    // A member with several URLs replies several times.
+    names.dedup();
+    format!("--assume-lost={}", names.join(","))
 }
 
 #[cfg(test)]
@@ -291,8 +301,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_refused_connection_counts_as_a_stopped_member() {
-        assert!(matches!(found(&[]).await, Found::Failed(Failure::Refused)));
+    async fn a_port_that_is_closed_is_told_apart_from_one_that_may_respond_soon() {
+        assert!(matches!(found(&[]).await, Found::Failed(Failure::Unreachable(_))));
         for broken in ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 200 OK\r\n\r\nnot JSON"] {
             assert!(matches!(found(&[broken]).await, Found::Failed(Failure::Silent(_))), "{broken}");
         }

@@ -71,6 +71,11 @@ impl MemberHandle {
             }
         }
 
+        // This member may have missed a change of the password. Only on its own machine may the old one still count.
+        if applicant.address.is_some_and(|address| !address.ip().to_canonical().is_loopback()) {
+            self.linearize().await?;
+        }
+
         let revision = self.check_password(applicant, &password).await?;
         Ok(match self.0.authenticator.new_token(applicant.user, revision)? {
             NewToken::Signed(token) => token,

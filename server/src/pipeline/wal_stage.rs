@@ -26,6 +26,8 @@ use mechi_core::outcome::Fatal;
 use mechi_core::types::Index;
 use mechi_core::wal::record::Record;
 use mechi_core::wal::{self, Wal};
+use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -48,6 +50,8 @@ pub fn allow_exit_on_full_disk() {
 pub struct WalThread {
     /// The open WAL.
     pub wal: Wal<RealDisk>,
+    /// The folders without which no start would find what is written: the member's and the WAL's.
+    pub folders: [PathBuf; 2],
     /// The index of the newest snapshot; 0 if there is none.
     pub snapshot: Index,
     /// The requests.
@@ -164,6 +168,7 @@ impl WalThread {
         if batch.needs_sync() {
             failpoint!("wal_after_append_before_sync", |why| Err(sync_failure(why)));
             self.sync()?;
+            self.check_folders()?;
             failpoint!("wal_after_sync");
             failpoint!(if batch.records.iter().any(is_hard_state), "hs_after_save");
         }
@@ -229,6 +234,18 @@ impl WalThread {
             self.queue.count_sync();
         }
         synced
+    }
+
+    /// Fails if a folder was deleted or moved. Writes to its open files would go on succeeding.
+    fn check_folders(&self) -> Result<(), Fatal> {
+        for folder in &self.folders {
+            if let Err(source) = folder.metadata()
+                && source.kind() == ErrorKind::NotFound
+            {
+                return Err(Fatal::Io { context: format!("keep writes in {}", folder.display()), source });
+            }
+        }
+        Ok(())
     }
 
     /// Removes the segments below `index`.

@@ -50,7 +50,7 @@ impl<'a> Frontend<'a> {
 
     /// Serves the peer and metrics URLs.
     pub(super) fn serve_peers(&mut self, tls: &Sides) {
-        let join = join::router(self.current.clone(), tls.clone());
+        let join = join::router(self.current.clone(), tls.clone(), self.config.safeguards.clone());
         let members_only = repair::router(self.current.clone())
             .merge(takeover::announce(self.config, &self.current))
             .merge(auto_join::router(self.config, self.current.clone()));
@@ -75,6 +75,30 @@ impl<'a> Frontend<'a> {
         let service = grpc::Service::new(self.current.clone(), &self.metrics);
         let gateway = http::gateway::router(service.clone(), config);
         self.listeners.serve_clients(&self.http, &gateway, service);
+    }
+
+    /// Turns clients away whenever the member has stepped out. It never returns.
+    pub(super) async fn follow_standing(&self, handle: &MemberHandle, tls: &Sides) -> Infallible {
+        let mut changes = handle.driver().stepped_out();
+        loop {
+            let why = handle.status().why_stepped_out();
+
+            // HTTP/2 is refused as a whole, so `/health` and `/metrics` need HTTP/1.
+            if let Some(tls) = &tls.clients {
+                tls.prefer_http1(why.is_some());
+            }
+            if self.current.set_stepped_out(why.as_deref().map(Arc::from)) {
+                match why {
+                    Some(why) => tracing::warn!("{why}"),
+                    None => tracing::info!("this member serves its clients again"),
+                }
+            }
+
+            if changes.changed().await.is_err() {
+                break;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Lets an operator save a snapshot of a starting member that finds no leader. It never returns, so the caller

@@ -114,7 +114,7 @@ impl<'a> Supervisor<'a> {
     pub(super) async fn run(mut self) -> Result<()> {
         let config = self.config;
         let is_blank = recovery::is_blank(&config.data_dir)?;
-        // A founder is a member that starts a new cluster. It remains one, even across restarts, until a majority has
+        // A founder is a member that starts a new cluster. It remains one, even across restarts, until it is
         // confirmed that the cluster is new.
         let is_founder = if is_blank { !config.joins } else { Note::Unconfirmed.is_in(&config.data_dir)? };
         if is_blank || is_founder {
@@ -125,8 +125,8 @@ impl<'a> Supervisor<'a> {
         self.frontend.serve_peers(&self.tls);
 
         if is_founder {
-            let check =
-                self.bootstrap.refuse_known(config, self.tls.peers.as_deref(), || self.frontend.current.caller());
+            let (tls, backups) = (self.tls.peers.as_deref(), self.surroundings.backups.as_ref());
+            let check = self.bootstrap.refuse_known(config, tls, backups, || self.frontend.current.caller());
             let Some(checked) = self.signals.unless_stopped(check).await else { return Ok(()) };
             checked?;
         }
@@ -255,6 +255,7 @@ impl<'a> Supervisor<'a> {
         tokio::select! {
             () = self.signals.stop_requested() => End::Signal,
             Some(why) = self.reopen_requests.recv() => End::Reopen(why),
+            never = self.frontend.follow_standing(handle, &self.tls) => match never {},
         }
     }
 

@@ -71,6 +71,7 @@ def test_mechi_accepts_the_rendered_flags_and_certificates_of_the_last_member(tm
         ("backup.s3=s3://user:secret@bucket", "/backup/s3"),
         ("backup.s3=s3://b,backup.claim=c", "backup.s3 or backup.claim, not both"),
         ("backup.keySecret=k", "backup.keySecret needs"),
+        ("backup.s3=s3://b/p,backup.s3Secret=s", "backup.s3 needs backup.keySecret"),
         ("tls.clientSecret=", "set both tls.memberSecret and tls.clientSecret"),
         ("tls.memberSecret=,tls.clientSecret=,tls.enabled=false,service.type=NodePort", "NodePort needs tls.enabled"),
         ("flags.data-dir=/tmp", "flags.data-dir is not allowed"),

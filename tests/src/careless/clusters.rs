@@ -17,7 +17,7 @@ impl Operator {
                 Slip::FlagForgotten => vec![format!("--data-dir={}", self.site.data_dir(*n).display())],
                 _ => self.site.unit_flags(*n),
             };
-            if self.site.mechi(&["recover", "--new-cluster"], &flags).is_done {
+            if self.site.mechi(&["recover", "--new-cluster", &self.site.lost_flag()], &flags).is_done {
                 ensure!(!is_serving, "O1: a recovery has begun a second cluster while the first one serves");
                 self.judge.announce_recovery(*n);
             }
@@ -32,7 +32,8 @@ impl Operator {
         let forced = &old[..old.len().min(if slip == Slip::StepRepeated { 2 } else { 1 })];
         for n in forced {
             self.unforce(*n);
-            self.site.machines[*n].flags.push(FORCE.into());
+            let lost = self.site.lost_flag();
+            self.site.machines[*n].flags.extend([FORCE.into(), lost]);
             if !is_serving {
                 self.judge.announce_recovery(*n);
             }

@@ -64,10 +64,10 @@ impl Site {
     /// Gives the machines their disks, links and settings. Settings are variables, which etcd ignores if it lacks them.
     pub(super) fn equip(&mut self, conditions: Conditions) -> Result<()> {
         let mut env = vec![("ETCD_SNAPSHOT_LOG_BYTES", "1MiB".to_owned()), ("ETCD_BCRYPT_COST", "4".into())];
-        env.push(("ETCD_BACKUP_INTERVAL", "400ms".into()));
         env.extend(conditions.has_little_memory.then(|| ("ETCD_MEMORY_LIMIT", "64MiB".into())));
         if conditions.has_backups {
             std::fs::create_dir(self.path("backups"))?;
+            env.push(("ETCD_BACKUP_INTERVAL", "400ms".into()));
             env.push(("ETCD_BACKUP_TO", self.path("backups").display().to_string()));
         }
         if conditions.has_small_disks || conditions.has_wal_mounts {

@@ -148,7 +148,7 @@ impl Operator {
 
     /// Takes `--force-new-cluster` out of machine `n`'s unit.
     pub(super) fn unforce(&mut self, n: usize) {
-        self.site.machines[n].flags.retain(|flag| flag != FORCE);
+        self.site.machines[n].flags.retain(|flag| flag != FORCE && !flag.starts_with(super::site::ASSUME_LOST));
     }
 
     /// Starts machines that may refuse or wait for ever, and checks the site; returns the machines that accept writes.

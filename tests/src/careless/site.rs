@@ -33,6 +33,9 @@ pub const EXISTING: &str = "--initial-cluster-state=existing";
 /// The flag that begins a new cluster at a start.
 pub const FORCE: &str = "--force-new-cluster";
 
+/// The beginning of the flag that names lost members.
+pub(super) const ASSUME_LOST: &str = "--assume-lost=";
+
 /// One machine. Its unit keeps its flags until the operator edits them.
 pub struct Machine {
     /// Its ports, folder and process.
@@ -192,6 +195,12 @@ impl Site {
         ]);
         flags.extend(tls_flags.iter().chain(more).cloned());
         flags
+    }
+
+    /// The flag that names the machines that do not run as lost.
+    pub(super) fn lost_flag(&self) -> String {
+        let stopped = (0..self.machines.len()).filter(|n| !self.runs(*n));
+        format!("{ASSUME_LOST}{}", Vec::from_iter(stopped.map(|n| self.machines[n].name.as_str())).join(","))
     }
 
     // Processes.

@@ -155,6 +155,7 @@ fn is_refused_twice(ours: &Answer, theirs: &Answer) -> bool {
 
 /// One server and the tokens of its users.
 struct Side {
+    kind: Kind,
     client: Client,
     tokens: BTreeMap<String, String>,
     _server: Server,
@@ -179,7 +180,7 @@ macro_rules! call {
 impl Side {
     async fn start(kind: Kind) -> Self {
         let (server, client) = Server::newest(kind, &["--bcrypt-cost=4"]).connected().await;
-        let mut side = Self { client, tokens: BTreeMap::new(), _server: server };
+        let mut side = Self { kind, client, tokens: BTreeMap::new(), _server: server };
         for user in ["root"].iter().chain(&USERS) {
             side.ask("root", &Ask::UserAdd((*user).to_owned())).await.expect("adds");
         }
@@ -255,7 +256,22 @@ impl Side {
             Ask::RoleAdd(name) => send!(auth.role_add, pb::AuthRoleAddRequest { name }),
             Ask::RoleDelete(role) => send!(auth.role_delete, pb::AuthRoleDeleteRequest { role }),
             Ask::Permit(name, perm) => {
-                send!(auth.role_grant_permission, pb::AuthRoleGrantPermissionRequest { name, perm: Some(perm) })
+                let grant = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(perm.clone()) };
+                let granted = send!(auth.role_grant_permission, grant.clone())?;
+
+                // etcd can keep the old permission for this range, and Mechi must not. Remove it by hand there.
+                let get = self.request(user, pb::AuthRoleGetRequest { role: name.clone() });
+                let mut held = call!(self.client.auth, role_get, get)?.perm;
+                held.retain(|old| old.key == perm.key && old.range_end == perm.range_end && *old != perm);
+                if let Some(Permission { key, range_end, .. }) = held.pop() {
+                    assert_eq!(self.kind, Kind::Etcd, "a grant replaces the permission for its range");
+                    send!(
+                        auth.role_revoke_permission,
+                        pb::AuthRoleRevokePermissionRequest { role: name, key, range_end }
+                    )?;
+                    send!(auth.role_grant_permission, grant)?;
+                }
+                Ok(granted)
             }
             Ask::Forbid(role, key, range_end) => {
                 send!(auth.role_revoke_permission, pb::AuthRoleRevokePermissionRequest { role, key, range_end })

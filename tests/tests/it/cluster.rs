@@ -36,16 +36,16 @@ async fn any_member_serves_any_request() {
 
         // A write through one member is read through every other one at once.
         let revision = client.put(format!("from/{n}"), format!("{n}")).await.expect("puts");
-        for other in 0..3 {
-            let got = cluster.members[other].client().await.get(format!("from/{n}")).await.expect("gets");
+        for other in &cluster.members {
+            let got = other.client().await.get(format!("from/{n}")).await.expect("gets");
             assert_eq!((got.kvs[0].value.as_ref(), got.kvs[0].mod_revision), (format!("{n}").as_bytes(), revision));
         }
 
         // A lease of one member is renewed and queried through every member.
         let grant = pb::LeaseGrantRequest { ttl: 60, id: 100 + n as i64 };
         let lease = client.lease.lease_grant(grant).await.expect("grants").into_inner();
-        for other in 0..3 {
-            let mut client = cluster.members[other].client().await;
+        for (other, member) in cluster.members.iter().enumerate() {
+            let mut client = member.client().await;
             let renewed = Instant::now();
             let renew = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease.id });
             let mut answers = client.lease.lease_keep_alive(renew).await.expect("a stream").into_inner();
@@ -205,7 +205,7 @@ async fn watches_that_require_a_leader_survive_a_failover() {
 async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
     let cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 3, &[])).expect("described");
     cluster.spawn_only(0).expect("it starts");
-    cluster.members[0].log_with("a quorum to elect a leader");
+    cluster.members[0].log_with("an answer of every member");
     cluster.members[0].must_stop();
     cluster.members[0].never_logged("ready to serve");
     no_panics(&cluster);

@@ -105,3 +105,24 @@ fn mechi_config_reports_all_errors_at_once() {
 fn mechi_version_prints_the_same_as_the_flag() {
     assert_eq!(mechi_harness::command::mechi("version").ok(), mechi_harness::command::mechi("--version").ok());
 }
+
+#[test]
+fn mechis_own_flags_and_variables_apply_beside_a_config_file() {
+    let home = tempfile::tempdir().expect("a folder");
+    let path = home.path().join("etcd.yml");
+    std::fs::write(&path, "name: a\nscrub-period: 1h\n").expect("writes");
+    let file = format!("--config-file={}", path.display());
+
+    let shown = config(&[&file, "--backup-to=/backups", "--name=ignored"], &[("ETCD_BACKUP_RETENTION", "9h")]).ok();
+    assert!(shown.contains("/backups") && shown.contains("32400s") && !shown.contains("ignored"), "{shown}");
+    config(&[&file, "--scrub-period=2h"], &[]).fails_with("one value in the config file");
+}
+
+#[test]
+fn backups_that_would_not_be_made_or_would_leak_are_refused() {
+    config(&["--backup-retention=1h"], &[]).fails_with("--backup-retention needs --backup-to");
+
+    let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+    config(&["--backup-to=s3://bucket"], &keys).fails_with("--backup-unencrypted");
+    config(&["--backup-to=s3://bucket", "--backup-unencrypted"], &keys).ok();
+}

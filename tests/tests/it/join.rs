@@ -44,12 +44,19 @@ fn certified(home: &Path, name: &str) -> String {
 
 impl Signed {
     fn start() -> Self {
+        Self::start_with("--log-level=info")
+    }
+
+    /// `flags` are the first member's, and `@` in them is the folder of the test.
+    fn start_with(flags: &str) -> Self {
         let home = tempfile::tempdir().expect("a folder");
         for line in ["certs init", "certs add-client root", "certs add-client app"] {
             run(&oracle::mechi(), home.path(), line).expect(line);
         }
         let key = format!("--ca-key-file={}/certs/ca/members-ca.key", home.path().display());
-        let first = machine(home.path(), "m1", &format!("{key} {}", certified(home.path(), "m1")));
+        let flags = flags.replace('@', &home.path().display().to_string());
+        std::fs::create_dir(home.path().join("backups")).expect("a folder");
+        let first = machine(home.path(), "m1", &format!("{key} {flags} {}", certified(home.path(), "m1")));
         first.spawn().expect("it serves");
         Self { first, home }
     }
@@ -82,6 +89,32 @@ fn a_recovery_of_a_joined_member_asks_the_others_with_the_certificates_in_its_di
     let line = format!("recover --data-dir={} --new-cluster", second.data_dir().display());
     let refused = run(&oracle::mechi(), cluster.home.path(), &line).expect_err("the first member runs");
     assert!(refused.contains("part of a majority"), "{refused}");
+}
+
+#[test]
+fn a_machine_joins_only_with_what_protects_the_others_and_keeps_it() {
+    let cluster = Signed::start_with("--backup-to=@/backups --max-txn-ops=7");
+    let mut second = cluster.joining("m2", &cluster.first, &cluster.ctl("member token"));
+    second.refuses("runs with --backup-to");
+
+    let backups = format!("--backup-to={}/backups", cluster.home.path().display());
+    second.command_line.as_mut().expect("it has one").push(backups);
+    second.spawn().expect("it joins with the same token");
+
+    let stored = std::fs::read_to_string(second.data_dir().join("join/flags.json")).expect("reads");
+    assert!(stored.contains("backup-to") && stored.contains(r#""max-txn-ops": "7""#), "{stored}");
+}
+
+#[test]
+fn a_ca_key_in_openssls_format_that_the_group_may_read_signs() {
+    let cluster = Signed::start();
+    cluster.first.stop().expect("it stops");
+    let convert = "openssl ec -in members-ca.key -out new && mv new members-ca.key && chmod 640 members-ca.key && \
+                   grep -q 'EC PRIVATE KEY' members-ca.key";
+    command::output(Command::new("sh").args(["-c", convert]).current_dir(cluster.home.path().join("certs/ca"))).ok();
+
+    cluster.first.spawn().expect("it serves");
+    cluster.joining("m2", &cluster.first, &cluster.ctl("member token")).spawn().expect("it joins");
 }
 
 #[test]

@@ -121,7 +121,7 @@ async fn a_restored_cluster_outlives_a_lost_member_and_refuses_a_lost_majority_o
         let url = "--initial-advertise-peer-urls=http://127.0.0.1:9";
         mechictl(&format!("snapshot restore {file} --data-dir={} {url}", dir.join(name).display()));
     }
-    refusal(&[&dir_flag], "are not members of one cluster");
+    refusal(&[&dir_flag], "each part would take writes alone");
 }
 
 #[test]

@@ -159,7 +159,7 @@ async fn a_new_name_and_a_new_peer_url_are_published() {
 async fn an_unfinished_bootstrap_can_be_repeated_with_other_flags() {
     let mut cluster = Cluster::prepare(&Setup::new(Kind::Mechi, 3, &[])).expect("described");
     cluster.spawn_only(0).expect("it starts");
-    cluster.members[0].log_with("a quorum to elect a leader");
+    cluster.members[0].log_with("an answer of every member");
     cluster.members[0].must_kill();
     // Operators' tools start any member with data in this way.
     cluster.members[0].initial_cluster = None;
@@ -200,7 +200,7 @@ async fn a_separate_log_directory_is_used_and_its_absence_noticed() {
     server.command_line = None;
     let last = wal.canonicalize().expect("there");
     server.refuses(&format!("start with --wal-dir={}", last.display()));
-    let dump = |flag: &str| command::mechi(&format!("dump --data-dir={} {flag}", server.data_dir().display()));
+    let dump = |flag: &str| command::mechi(&format!("dump --values --data-dir={} {flag}", server.data_dir().display()));
     dump("").fails_with(&format!("add --wal-dir={}", last.display()));
     let text = dump(&format!("--wal-dir {}", wal.display())).ok();
     assert!(text.contains(r#"does put "key" = "value""#), "{text}");

@@ -24,6 +24,9 @@
 {{- with .Values.backup -}}
   {{- if and .s3 .claim }}{{ fail "set backup.s3 or backup.claim, not both" }}{{ end -}}
   {{- if and .s3Secret (not .s3) }}{{ fail "backup.s3Secret needs backup.s3" }}{{ end -}}
+  {{- if and .s3 (not .keySecret) (not (get $.Values.flags "backup-unencrypted")) -}}
+    {{- fail "backup.s3 needs backup.keySecret, or flags.backup-unencrypted=true to store all secrets in the clear" -}}
+  {{- end -}}
   {{- if and .keySecret (not $target) }}{{ fail "backup.keySecret needs backup.s3 or backup.claim" }}{{ end -}}
 {{- end -}}
 

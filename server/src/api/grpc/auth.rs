@@ -44,10 +44,30 @@ change_handlers! {
     role_add: RoleAdd(AuthRoleAddRequest) -> AuthRoleAddResponse;
     /// `Auth.RoleDelete`.
     role_delete: RoleDelete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
-    /// `Auth.RoleGrantPermission`.
-    role_grant_permission: RoleGrantPermission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
     /// `Auth.RoleRevokePermission`.
     role_revoke_permission: RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
+}
+
+/// `Auth.RoleGrantPermission`. The grant replaces the role's permission for the same range.
+///
+/// The logged command follows etcd, whose log must replay to the same state: it replaces only the first permission that
+/// begins at its key. If it has missed the old one, the range is revoked and granted again.
+pub async fn role_grant_permission(
+    session: Session,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
+    let grant = || propose_change(&session, Request::RoleGrantPermission(request.clone()));
+    let header = grant().await?;
+
+    let (role, new) = (request.name.clone(), request.perm.clone().unwrap_or_default());
+    let held = session.server.member.reads().state.read().auth.permissions(&role).unwrap_or_default();
+    if !held.iter().any(|old| old.key == new.key && old.range_end == new.range_end && old.perm_type != new.perm_type) {
+        return Ok(pb::AuthRoleGrantPermissionResponse { header });
+    }
+
+    let revoke = pb::AuthRoleRevokePermissionRequest { role, key: new.key, range_end: new.range_end };
+    propose_change(&session, Request::RoleRevokePermission(revoke)).await?;
+    Ok(pb::AuthRoleGrantPermissionResponse { header: grant().await? })
 }
 
 /// Proposes a change of users or roles, and returns the header of its response.

@@ -105,7 +105,7 @@ impl Member {
     pub fn import(&self, snapshot: &Path) -> Result<()> {
         let mut command = Command::new(std::env::current_exe().context("find the own program")?);
         // The revision is bumped as by `mechictl snapshot restore`, because clients may have seen later revisions.
-        command.args(["import", "--bump-revision=1000000000"]).args(&self.identity).arg("--").arg(snapshot);
+        command.args(["import", "--bump-revision=auto"]).args(&self.identity).arg("--").arg(snapshot);
         let output = command.stdin(Stdio::null()).output().context("run mechi import")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim_end());
         Ok(())

@@ -29,25 +29,33 @@ pub(super) fn check_founder(config: &Config, owner: &Identity) -> Result<()> {
     Ok(())
 }
 
-/// Refuses the first start of a directory that was restored without cluster flags, if this start lists several members.
+/// At the first start of a restored directory, the other members that `--initial-cluster` lists and the data does not.
 ///
-/// Each member that was restored in that way would lead a cluster of its own, with the same ids as the others.
+/// If those were restored in the same way, each would lead a cluster of its own.
+pub(super) fn missing_from_restore(config: &Config, state: &State) -> Vec<pb::Member> {
+    let is_restored = state.is_unproven() && state.predecessors.last().is_none_or(|old| old.is_imported);
+    let listed = config.initial_cluster.iter().flatten().filter(|(name, _)| is_restored && **name != config.name);
+
+    let is_in_data = |other: &pb::Member| {
+        let shares_url = |member: &pb::Member| member.peer_ur_ls.iter().any(|url| other.peer_ur_ls.contains(url));
+        state.members.values().any(|member| member.name == other.name || shares_url(member))
+    };
+    let members =
+        listed.map(|(name, urls)| pb::Member { name: name.clone(), peer_ur_ls: url_texts(urls), ..Default::default() });
+    members.filter(|other| !is_in_data(other)).collect()
+}
+
+/// Refuses the first start of a restored directory whose flags list members that its data lacks. With `--auto-join`,
+/// the flags list those that are to join.
 pub(super) fn check_restored(config: &Config, state: &State) -> Result<()> {
-    let Ok(listed) = &config.initial_cluster else { return Ok(()) };
-
-    let default_url = flag_default("initial-advertise-peer-urls");
-    let was_restored_without_flags = state.is_unproven()
-        && state.members.len() == 1
-        && state.members.values().all(|member| member.peer_ur_ls == [default_url]);
-    let is_default_url_listed = listed.values().any(|urls| url_texts(urls) == [default_url]);
-
-    if was_restored_without_flags && listed.len() > 1 && !is_default_url_listed {
+    let missing = Vec::from_iter(missing_from_restore(config, state).into_iter().map(|member| member.name));
+    if !missing.is_empty() && !config.auto_join {
         bail!(
-            "data directory {} was restored as a cluster of one member, but --initial-cluster lists {}: each would \
+            "data directory {} was restored as a cluster without {}, but --initial-cluster lists them: each part would \
              take writes alone. Move it aside, and restore again on every member with its --name, --initial-cluster \
-             and --initial-advertise-peer-urls. To run only this member, list no other in --initial-cluster",
+             and --initial-advertise-peer-urls. To run only what was restored, list no other in --initial-cluster",
             config.data_dir.display(),
-            listed.len()
+            missing.join(", ")
         );
     }
     Ok(())

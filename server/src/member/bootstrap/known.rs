@@ -2,24 +2,36 @@
 //!
 //! A member that lost its data directory could vote again in terms in which it has voted, and help to elect a leader
 //! that lacks entries which it acknowledged. Members that were meant to join could found a second cluster. So a founder
-//! without data asks the other founders whether they know it, and takes part only after a majority has responded. The
-//! wait costs nothing, because the cluster cannot serve without a majority anyway.
+//! without data asks the other founders whether they know it, and takes part only after all have answered. A majority
+//! is not enough: the one that is silent may hold the only copy of the data. If all copies are lost, the cluster's
+//! backups still show that it existed.
 //!
 //! etcd's counterpart is `isMemberBootstrapped` in `server/etcdserver/api/membership/cluster_util.go`.
 
 use super::notes::Note;
 use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, moved};
+use crate::backup;
 use crate::config::Config;
-use crate::limits::{INCOMING_PEER_WAIT, SLOW_PEER_WAIT_MAX};
+use crate::limits::INCOMING_PEER_WAIT;
 use crate::member::peer_info::{ClusterInfo, Known};
 use crate::member::peer_probe::{self, Found, Reply};
 use crate::member::settings;
 use crate::peer::hello::CallingPeer;
 use crate::storage::recovery;
 use crate::tls::Tls;
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio::time::{Instant, sleep};
+
+/// What the other founders have said.
+#[derive(Default)]
+struct Answers {
+    /// Those that have no objection to this start.
+    founders: BTreeSet<u64>,
+    /// Whether one of them belongs to a cluster that has begun, and waits for this founder.
+    has_begun: bool,
+}
 
 impl Bootstrap {
     /// Waits for confirmation that the cluster which this member is about to found does not exist yet.
@@ -36,9 +48,10 @@ impl Bootstrap {
         &self,
         config: &Config,
         tls: Option<&Tls>,
+        backups: Option<&Arc<backup::Setup>>,
         incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Result<()> {
-        match self.confirm_new(config, tls, incoming_peer).await {
+        match self.confirm_new(config, tls, backups, incoming_peer).await {
             Ok(()) => Note::Unconfirmed.remove(&config.data_dir),
             Err(refusal) if Note::Unconfirmed.is_in(&config.data_dir)? => bail!(
                 "{refusal:#}. Data directory {} and any --wal-dir hold only the flags of a first start that never took \
@@ -54,51 +67,62 @@ impl Bootstrap {
     fn store_unconfirmed(&self, config: &Config) -> Result<()> {
         if recovery::is_blank(&config.data_dir)? {
             let _opened = recovery::open(&settings(config, self)?)?;
-            Note::Unconfirmed.write(&config.data_dir, "no majority has confirmed that this member is new")?;
+            Note::Unconfirmed.write(&config.data_dir, "it is not confirmed that this member is new")?;
         }
         Ok(())
     }
 
-    /// Surveys the other founders until a majority has responded, and none of them knows this member.
+    /// Waits until the backups are listed and all other founders have answered, and none of them knows this member.
     async fn confirm_new(
         &self,
         config: &Config,
         tls: Option<&Tls>,
+        backups: Option<&Arc<backup::Setup>>,
         incoming_peer: impl Fn() -> Option<CallingPeer>,
     ) -> Result<()> {
-        if self.members.len() == 1 {
-            // The flags name no peer to ask, but the cluster may have gained members since it was founded. Such members
-            // would keep calling this address, so wait a moment for a call. The default URL or disabled fsyncs suggest
-            // a test, which skips the wait.
-            if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
-                sleep(INCOMING_PEER_WAIT).await;
-            }
-            return refuse_if_called(config, incoming_peer());
+        // The flags name no peer to ask, but the cluster may have gained members since it was founded. Such members
+        // would keep calling this address, so wait a moment for a call. The default URL or disabled fsyncs suggest a
+        // test, which skips the wait.
+        let is_alone = self.members.len() == 1;
+        if is_alone && moved::advertised(config).is_some() && !config.unsafe_no_fsync {
+            sleep(INCOMING_PEER_WAIT).await;
         }
 
-        let began = Instant::now();
-        let mut warned_at = began;
+        let mut has_backups = Err(anyhow!("not listed yet"));
+        let mut answers = Answers::default();
+        let mut warned_at = Instant::now();
         loop {
-            let replies = self.survey_others(config, tls).await;
-            let confirmations = self.count_confirmations(config, &replies).await?;
+            // The other founders may begin at any time, and then make backups. Only answers that are newer than the
+            // list tell such backups from those of an earlier cluster.
+            if has_backups.is_err() {
+                has_backups = self.has_backups(backups).await;
+                answers = Answers::default();
+            }
+            let mut replies = self.survey_others(config, tls).await;
+            self.take_answers(config, &replies, &mut answers).await?;
 
             // The founders may all be gone, while their cluster lives on in members that were added later.
-            let later_member = incoming_peer().filter(|caller| {
+            let is_later_member = |caller: &CallingPeer| {
                 caller.cluster == self.identity.cluster_id && !self.identity.voters.contains(&caller.member.0)
-            });
-            refuse_if_called(config, later_member)?;
+            };
+            refuse_if_called(config, incoming_peer().filter(|caller| is_alone || is_later_member(caller)))?;
 
-            let has_majority = 2 * confirmations > self.members.len();
-            let expects_more = began.elapsed() < SLOW_PEER_WAIT_MAX && replies.iter().any(Reply::may_respond_soon);
-            if has_majority && !expects_more {
-                return Ok(());
-            }
+            replies.retain(|reply| !answers.founders.contains(&reply.id) && !reply.is_assumed_lost(config));
+            let waits_for = match &has_backups {
+                _ if !replies.is_empty() => format!(
+                    "an answer of every member of --initial-cluster, since one of them may hold the data that this \
+                     member lacks. Only if you know that these have none, start with {}",
+                    peer_probe::override_flag(config, &replies)
+                ),
+                _ if answers.has_begun => return Ok(()),
+                Ok(false) => return Ok(()),
+                Ok(true) => bail!(advice::restore_backups(config, self.identity.cluster_id)),
+                Err(error) => format!("--backup-to, which may hold the data that this member lacks: {error:#}"),
+            };
 
             if warned_at.elapsed() >= WARNING_INTERVAL {
                 warned_at = Instant::now();
                 self.store_unconfirmed(config)?;
-                let waits_for =
-                    "a quorum to elect a leader; it must first confirm that this member, which has no data, is new";
                 let replies = peer_probe::describe(&replies);
                 tracing::warn!(members = self.members.len(), waits_for, replies, "clients are not served yet");
             }
@@ -106,25 +130,33 @@ impl Bootstrap {
         }
     }
 
-    /// Counts the founders, this one included, that have no objection to this start. Fails at the first objection.
-    async fn count_confirmations(&self, config: &Config, replies: &[Reply]) -> Result<usize> {
-        // Collect ids in a set, because a founder with several URLs replies several times.
-        let mut confirming = BTreeSet::from([self.identity.member_id]);
+    /// Whether the target of `--backup-to` has backups of a cluster with this id.
+    async fn has_backups(&self, backups: Option<&Arc<backup::Setup>>) -> Result<bool> {
+        let Some(backups) = backups.cloned() else { return Ok(false) };
+        let cluster_id = self.identity.cluster_id;
+
+        // The runtime would wait for a blocking task of its own when it ends, and a target can hang.
+        let (sender, found) = tokio::sync::oneshot::channel();
+        std::thread::Builder::new().spawn(move || sender.send(backups.has_cluster(cluster_id)))?;
+        found.await?
+    }
+
+    /// Adds the founders that have no objection to this start to `answers`. Fails at the first objection.
+    async fn take_answers(&self, config: &Config, replies: &[Reply], answers: &mut Answers) -> Result<()> {
         for reply in replies {
             match &reply.found {
+                Found::Loading | Found::Failed(_) => continue,
                 Found::Etcd => bail!(advice::beside_etcd(config, &reply.url)),
+                Found::Blank => {}
                 Found::Member(info) if is_from_abandoned_cluster(config, info, self.identity.cluster_id) => {}
                 Found::Member(info) => {
                     self.check_against(config, reply, info).await?;
-                    confirming.insert(reply.id);
+                    answers.has_begun |= !info.members.is_empty();
                 }
-                Found::Blank => {
-                    confirming.insert(reply.id);
-                }
-                Found::Loading | Found::Failed(_) => {}
             }
+            answers.founders.insert(reply.id);
         }
-        Ok(confirming.len())
+        Ok(())
     }
 
     /// Refuses the start unless `info` describes a cluster that has no members yet, or that waits for this founder.

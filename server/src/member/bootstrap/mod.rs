@@ -217,11 +217,11 @@ impl Bootstrap {
             targets.push((listed, moved::former_urls(config, listed)));
         }
 
-        let (peer_replies, mut predecessor_replies, caller_replies, listed_replies) = tokio::join!(
+        self.await_joiners(config, tls, state).await?;
+        let (peer_replies, mut predecessor_replies, caller_replies) = tokio::join!(
             peer_probe::survey(targets, config, tls),
             self.survey_predecessors(config, tls, state),
             self.survey_caller(config, tls, state, incoming_peer),
-            succession::survey_initial_cluster(config, tls, state)
         );
         predecessor_replies.extend(caller_replies);
 
@@ -234,9 +234,6 @@ impl Bootstrap {
         }
 
         self.refuse_rivals(config, state, &peer_replies, &predecessor_replies)?;
-        for reply in &listed_replies {
-            self.refuse_sibling(config, state, reply)?;
-        }
         self.refuse_twin(config, &peer_replies)?;
         self.refuse_outdated(config, tls, &peer_replies, own).await?;
         Ok(None)

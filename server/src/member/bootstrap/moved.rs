@@ -42,11 +42,6 @@ impl Addresses {
         let from_flags: &[Url] = self.0.get(&member.name).map_or(&[], Vec::as_slice);
         union(peer_probe::listed_urls(member), from_flags)
     }
-
-    /// Returns the URLs of all other members in the flag.
-    pub(super) fn all(&self) -> Vec<Url> {
-        self.0.values().flatten().cloned().collect()
-    }
 }
 
 /// The peer URLs that the flags give this member; `None` if the flag has its default.

@@ -11,8 +11,7 @@
 //! - a *sibling*: another successor of the same predecessor;
 //! - before its cluster's first quorum, a predecessor that serves or may serve.
 
-use super::moved::Addresses;
-use super::{Bootstrap, advice};
+use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, claims};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::limits::{FENCE_CALLS_PERIOD, INCOMING_PEER_WAIT};
@@ -25,6 +24,7 @@ use mechi_core::apply::state::State;
 use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::Predecessor;
+use tokio::time::{Instant, sleep};
 
 /// Returns the fence: the clusters that this cluster has replaced, and the addresses to call in order to stop their
 /// members. Returns `None` if this cluster has no predecessor. `founders` comes from [`Bootstrap::known_founders`].
@@ -74,20 +74,42 @@ fn is_lone_successor(state: &State) -> bool {
     !state.predecessors.is_empty() && state.is_unproven() && state.members.len() == 1
 }
 
-/// If this is the only member of an unproven successor, probes the other members that `--initial-cluster` lists.
-///
-/// They may be about to join, so the list alone is no mistake. But if each was restored alone, too, they are siblings.
-pub(super) async fn survey_initial_cluster(config: &Config, tls: Option<&Tls>, state: &State) -> Vec<Reply> {
-    if !is_lone_successor(state) {
-        return Vec::new();
+impl Bootstrap {
+    /// At the first start of a restored member, waits for an answer of each member that is to join it.
+    ///
+    /// # Errors
+    ///
+    /// One of them was restored separately.
+    pub(super) async fn await_joiners(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Result<()> {
+        let mut silent = claims::missing_from_restore(config, state);
+        let mut warned_at = Instant::now();
+        loop {
+            let targets: Vec<_> = silent.iter().map(|member| (member, listed_urls(member))).collect();
+            let replies = peer_probe::survey(targets, config, tls).await;
+            for reply in &replies {
+                self.refuse_sibling(config, state, reply)?;
+            }
+
+            let is_settled = |reply: &&Reply| !matches!(reply.found, Found::Failed(_)) || reply.is_assumed_lost(config);
+            silent.retain(|member| !replies.iter().filter(is_settled).any(|reply| reply.name == member.name));
+            if silent.is_empty() {
+                return Ok(());
+            }
+
+            if warned_at.elapsed() >= WARNING_INTERVAL {
+                warned_at = Instant::now();
+                let failed = || replies.iter().filter(|reply| !is_settled(reply));
+                let waits_for = format!(
+                    "an answer of every member of --initial-cluster, since one of them may have been restored, too. \
+                     Only if you know that these were not, start with {}",
+                    peer_probe::override_flag(config, failed())
+                );
+                tracing::warn!(waits_for, replies = peer_probe::describe(failed()), "clients are not served yet");
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
-    let unknown_member = pb::Member::default();
-    let urls = Addresses::new(config).all();
-    peer_probe::survey([(&unknown_member, urls)], config, tls).await
-}
-
-impl Bootstrap {
     /// Probes the addresses of the predecessors' members, except the addresses that this cluster now uses itself.
     pub(super) async fn survey_predecessors(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Vec<Reply> {
         let others = state.members.values().filter(|member| member.id != self.identity.member_id);
@@ -125,7 +147,7 @@ impl Bootstrap {
             return Vec::new();
         }
 
-        tokio::time::sleep(INCOMING_PEER_WAIT).await;
+        sleep(INCOMING_PEER_WAIT).await;
         let Some(caller) = incoming_peer().filter(|caller| caller.cluster == old.cluster_id) else { return Vec::new() };
 
         let member = match old.members.iter().find(|member| member.id == caller.member.0) {
@@ -180,7 +202,7 @@ impl Bootstrap {
     }
 
     /// Refuses to run alongside a sibling, which is another successor of one of this cluster's predecessors.
-    pub(super) fn refuse_sibling(&self, config: &Config, state: &State, reply: &Reply) -> Result<()> {
+    fn refuse_sibling(&self, config: &Config, state: &State, reply: &Reply) -> Result<()> {
         let Some(info) = reply.info() else { return Ok(()) };
         let own = self.identity.cluster_id;
         let other = info.cluster_id;

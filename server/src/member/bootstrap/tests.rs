@@ -118,7 +118,7 @@ fn a_restore_without_cluster_flags_is_refused_as_one_of_several_members_until_it
     state.members = restored.members.iter().map(|member| (member.id, member.clone())).collect();
     (state.begins_at, state.applied_index) = (1, 1);
     let refused = restored.check(&config(dir.path(), &A), &state).unwrap_err().to_string();
-    assert!(refused.contains("was restored as a cluster of one member, but --initial-cluster lists 3"), "{refused}");
+    assert!(refused.contains("was restored as a cluster without b, c"), "{refused}");
     restored.check(&config(dir.path(), &A[..2]), &state).unwrap();
     state.applied_index = 2;
     restored.check(&config(dir.path(), &A), &state).unwrap();

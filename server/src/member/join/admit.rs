@@ -2,6 +2,7 @@
 
 use super::{now_ms, token};
 use crate::config::reading::Defaults;
+use crate::config::safeguards::{AUTHORITIES, Safeguards};
 use crate::config::urls::Url;
 use crate::limits::CERTIFICATE_NAME_CHARS_MAX;
 use crate::member::handle::MemberHandle;
@@ -14,7 +15,7 @@ use mechi_proto::mechipb::{self, command};
 use serde::{Deserialize, Serialize};
 
 /// The path on a peer URL.
-pub const PATH: &str = "/mechi/join";
+pub const PATH: &str = "/mechi/admit";
 
 /// A machine's request to join.
 #[derive(Serialize, Deserialize)]
@@ -29,6 +30,8 @@ pub struct Request {
     pub client_urls: Vec<String>,
     /// Signing requests, if it needs certificates.
     pub signing_requests: Option<ByRole>,
+    /// The names of its [local safeguards](Safeguards::local).
+    pub safeguards: Vec<String>,
 }
 
 /// One PEM text for each of a member's two keys.
@@ -47,6 +50,8 @@ pub struct Admission {
     pub initial_cluster: String,
     /// Its certificates, if it asked for them.
     pub certificates: Option<Certificates>,
+    /// The [safeguards that it inherits](Safeguards::inherited).
+    pub safeguards: Defaults,
 }
 
 /// What a new member needs for TLS beside its keys.
@@ -58,20 +63,25 @@ pub struct Certificates {
     pub members_ca: String,
     /// The CAs of clients; empty if clients need no certificate.
     pub clients_ca: String,
-    /// The flags that restrict which certificates from these CAs are accepted.
-    pub rules: Defaults,
 }
 
 /// Adds the machine to the cluster. It takes part as a learner until it has caught up.
 ///
 /// # Errors
 ///
-/// The token is not valid, the name or a URL is invalid or taken, the keys cannot be signed, or the proposal fails.
-pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
+/// The token is not valid, the machine lacks one of this member's `safeguards`, the name or a URL is invalid or taken,
+/// the keys cannot be signed, or the proposal fails.
+pub async fn admit(
+    member: &MemberHandle,
+    tls: &Sides,
+    safeguards: &Safeguards,
+    request: &Request,
+) -> Result<Admission> {
     // Check the token first, so that a caller without a valid token learns nothing and causes no entry in the log.
     let token_hash = token::secret_hash(&request.secret);
     member.linearize().await?;
     member.reads().state.read().usable_join_token(&token_hash, now_ms())?;
+    check_safeguards(safeguards, request)?;
 
     let Request { name, peer_urls, .. } = request;
     ensure!(
@@ -92,7 +102,22 @@ pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Res
     let join = mechipb::Join { token_hash, add: Some(add), now_ms: now_ms() };
     member.propose(&Caller::Member, command::Request::Join(join)).await?;
     tracing::info!(name, peer_urls = peer_urls.join(","), "added a member that had a join token");
-    Ok(Admission { initial_cluster, certificates })
+    Ok(Admission { initial_cluster, certificates, safeguards: safeguards.inherited.clone() })
+}
+
+/// Refuses a machine that lacks a file or a place with which this member protects the cluster.
+fn check_safeguards(own: &Safeguards, request: &Request) -> Result<()> {
+    let is_issued = |flag: &str| request.signing_requests.is_some() && AUTHORITIES.contains(&flag);
+    let lacking = own.local.keys().filter(|flag| !request.safeguards.contains(flag) && !is_issued(flag));
+
+    let flags = Vec::from_iter(lacking.map(|flag| format!("--{flag}")));
+    ensure!(
+        flags.is_empty(),
+        "its member runs with {}, and the cluster would be open or without backups if this machine did not. Copy the \
+         files, and repeat the command with these flags; the token is not used up",
+        flags.join(", ")
+    );
+    Ok(())
 }
 
 /// Builds the new member's `--initial-cluster`, using the other members' ids as their names.
@@ -142,14 +167,6 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
          --peer-cert-allowed-hostname allows only {host_names}: advertise one of these"
     );
 
-    // The new member must accept the same certificates as this one.
-    let mut rules = vec![("peer-cert-allowed-cn", common_names), ("peer-cert-allowed-hostname", host_names)];
-    if let Some(clients) = &tls.clients {
-        rules.push(("client-cert-auth", clients.names_users().to_string()));
-        let (_, client_host_names) = clients.allowed_names();
-        rules.push(("client-cert-allowed-hostname", client_host_names));
-    }
-
     Ok(Certificates {
         own: ByRole {
             peer: peers.sign(&keys.peer, Role::Peer, &request.name, &hosts)?,
@@ -157,6 +174,5 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
         },
         members_ca: peers.authorities_pem(),
         clients_ca: tls.clients.as_ref().map(|clients| clients.authorities_pem()).unwrap_or_default(),
-        rules: rules.into_iter().map(|(flag, value)| (flag.to_owned(), value)).collect(),
     })
 }

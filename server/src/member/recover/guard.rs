@@ -1,9 +1,9 @@
 //! Allows a recovery only if the old cluster is known to be lost.
 //!
 //! If the old cluster still served after a recovery, clients would write to two diverging histories. So the old members
-//! are probed, and sorted into those that are running, those that may be running, and those that are stopped. The
-//! recovery proceeds only if the first two groups and this member together do not form a quorum. With `--assume-lost`,
-//! the operator declares members of the second group stopped.
+//! are probed. The recovery proceeds only if those that answer and this member together do not form a quorum, and if
+//! `--assume-lost` names all that do not answer. This member's list of voters may be outdated, so even one of those
+//! could be a quorum by now.
 
 use super::Stopped;
 use crate::config::Config;
@@ -88,7 +88,7 @@ impl Stopped {
             );
         }
 
-        if self.is_quorum(is_removed, |id| census.may_run(id)) {
+        if !census.unknown.is_empty() {
             let unknown = || census.unknown.values().copied();
             bail!(
                 "cannot tell whether the old cluster still runs ({}). If it does, two clusters would accept writes. If \

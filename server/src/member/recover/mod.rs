@@ -10,7 +10,7 @@
 mod guard;
 
 use crate::config::Config;
-use crate::etcd_files::RESTORE_BUMP;
+use crate::etcd_files::bump_by_clock;
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::{Bootstrap, moved};
 use crate::member::peer_info::PROCESS;
@@ -42,6 +42,19 @@ pub struct Reach {
     pub last: Index,
     /// The last entry that is known to be committed.
     pub committed: Index,
+}
+
+impl Reach {
+    /// Reads the log of a stopped member, and writes nothing.
+    ///
+    /// # Errors
+    ///
+    /// The directory is in use, or its log is damaged.
+    pub fn read(config: &Config, bootstrap: &Bootstrap) -> Result<Self> {
+        let log = recovery::read_log(&settings(config, bootstrap)?)?;
+        let committed = log.hard_state.commit.max(log.first_index.saturating_sub(1)).min(log.last_index);
+        Ok(Self { term: log.last_term, last: log.last_index, committed })
+    }
 }
 
 impl Stopped {
@@ -109,7 +122,7 @@ impl Stopped {
     ///
     /// An interrupted call is safe to repeat. The identity file gets the new cluster id before the log does, and the
     /// member refuses to start while the two differ.
-    pub fn begin_anew(self, bump_revision: i64) -> Result<u64> {
+    pub fn begin_anew(self) -> Result<u64> {
         let reach = self.reach();
         let Self { identity: old, opened } = self;
         let Opened { disk, mut wal, state, boot, tail, locks, .. } = opened;
@@ -124,6 +137,7 @@ impl Stopped {
         // Make the entry that resets the cluster, in a term of its own.
         let raise_level = Request::FeatureLevel(FeatureLevel { level: feature_level::LEVEL });
         let wall_ms = jiff::Timestamp::now().as_millisecond();
+        let bump_revision = bump_by_clock(state.mvcc.revision());
         let reset = Request::ClusterReset(ClusterReset { cluster_id, member_id: member, bump_revision, wall_ms });
         let commands = [raise_level, reset].map(|request| Command {
             internal: true,
@@ -184,7 +198,7 @@ pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: Option<&Tls>) ->
     }
 
     stopped.check_lost(config, &bootstrap, tls).await.context("--force-new-cluster is refused")?;
-    let cluster = stopped.begin_anew(RESTORE_BUMP)?;
+    let cluster = stopped.begin_anew()?;
     tracing::warn!(
         cluster = format!("{cluster:x}"),
         lost = "writes that only other members hold",

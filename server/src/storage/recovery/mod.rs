@@ -35,7 +35,7 @@ pub(crate) use locks::LOCK;
 pub use locks::Locks;
 pub use owner::{is_blank, owner};
 pub use refusal::Damaged;
-pub use start::open;
+pub use start::{open, read_log};
 
 use crate::storage::disk::RealDisk;
 use crate::storage::store::Database;

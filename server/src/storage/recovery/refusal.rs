@@ -59,13 +59,21 @@ fn with_steps(what: impl Display, member: Option<u64>) -> String {
     )
 }
 
-/// The error for a file that could not be read. Only `EIO` counts as damage; other errors, such as a lack of
-/// permission, are [`doubtful`].
+/// The error for a file that could not be read. Only `EIO` counts as damage.
 pub(super) fn unreadable(what: impl Display, member: Option<u64>) -> Error {
-    let what = format!("{what}. {UNREADABLE}");
-
     // Wrapping an error with its path discards the OS error code, so we look for the OS error message instead.
-    let is_disk_error = what.contains(&io::Error::from(Errno::IO).to_string());
+    let what = what.to_string();
+    let is_caused_by = |errno: Errno| what.contains(&io::Error::from(errno).to_string());
+    if is_caused_by(Errno::ACCESS) {
+        return anyhow!(
+            "{what}. Another user, such as root, may have run this member. Give its files back with `chown -R {}` on \
+             the data directory and any --wal-dir, and start again",
+            rustix::process::geteuid().as_raw()
+        );
+    }
+
+    let is_disk_error = is_caused_by(Errno::IO);
+    let what = format!("{what}. {UNREADABLE}");
     if is_disk_error { damaged(what, member) } else { doubtful(what, member) }
 }
 

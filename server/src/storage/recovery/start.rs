@@ -8,7 +8,7 @@
 use super::database::{self, Restored};
 use super::examine::{Examined, Replayed, examine};
 use super::identity::{self, Identity};
-use super::locks::{Locks, lock_data_dir, lock_wal_dir};
+use super::locks::{LOCK, Locks, lock_data_dir, lock_wal_dir};
 use super::refusal::{self, Damaged};
 use super::unsynced::Unsynced;
 use super::{Audit, Opened, Settings, folder, founders, free_space, owner, salvage, small_files, wal_pair};
@@ -26,9 +26,9 @@ use mechi_core::outcome::Fatal;
 use mechi_core::recovery::replay::{Base, FoundBase, Tail, catch_up};
 use mechi_core::snapshot::{self, Damage};
 use mechi_core::store::usable_checkpoint::Unusable;
-use mechi_core::types::MemberId;
 use mechi_core::types::entry::LogTail;
-use mechi_core::wal::inspect;
+use mechi_core::types::{Index, MemberId};
+use mechi_core::wal::{Recovered, inspect};
 use std::sync::Arc;
 
 /// Opens a data directory.
@@ -57,6 +57,22 @@ pub fn open(settings: &Settings) -> Result<Opened> {
 
     let opened = opened.with_context(|| format!("open data directory {}", dir.display()))?;
     Ok(Opened { locks, ..opened })
+}
+
+/// Reads the WAL of a directory that is not in use, and writes nothing.
+///
+/// # Errors
+///
+/// The directory is in use, or its WAL is damaged or another member's.
+pub fn read_log(settings: &Settings) -> Result<Recovered> {
+    let disk = RealDisk::new(&settings.data_dir).with_wal_dir(settings.wal_dir.clone());
+    // Taking the lock would create its file. Without the file, no member runs.
+    let _lock = if disk.resolve(LOCK).exists() { Some(lock_data_dir(&disk)?) } else { None };
+    check_owner(settings, &disk)?;
+
+    // Only the end of the newest snapshot matters here, so its chunks are not verified.
+    let found = FoundBase::find(&disk, WAL_DIR, SNAP_DIR, settings.wal, Index::MAX);
+    Ok(found.map_err(|error| refusal::of_base(&disk, error, settings.identity.member_id))?.recovered)
 }
 
 /// Checks that the directory and the WAL are this member's, or both unused. Returns the stored identity, if any.

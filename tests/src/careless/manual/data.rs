@@ -112,10 +112,11 @@ pub(super) fn back_up(operator: &mut Operator) -> Result<()> {
     std::fs::create_dir(&target)?;
     operator.run_some(TURN_ON, 1..2, via, &paths)?;
     for machine in &mut operator.site.machines {
-        machine
-            .server
-            .env
-            .extend([("ETCD_BACKUP_TO".into(), target.clone()), ("ETCD_BACKUP_KEY_FILE".into(), key.clone())]);
+        machine.server.env.extend([
+            ("ETCD_BACKUP_TO".into(), target.clone()),
+            ("ETCD_BACKUP_KEY_FILE".into(), key.clone()),
+            ("ETCD_BACKUP_INTERVAL".into(), "400ms".into()),
+        ]);
     }
     operator.machines().into_iter().try_for_each(|n| operator.restart_unit(n))?;
     // The page says to wait for a minute, in which the first backup is proven.

@@ -86,7 +86,8 @@ pub(super) fn recover(operator: &mut Operator) -> Result<()> {
         ends.push((number("at term ").zip(number(", entry ")).context("no term and index")?, *n));
     }
     let (_, newest) = ends.into_iter().max().context("no member is left")?;
-    operator.run_some("recovery.md", 1.., newest, &[("mechi recover", "mechi recover --new-cluster")])?;
+    let recovery = format!("mechi recover --new-cluster {}", operator.site.lost_flag());
+    operator.run_some("recovery.md", 1.., newest, &[("mechi recover", &recovery)])?;
     operator.judge.announce_recovery(newest);
     operator.site.start(newest)?;
     operator.judge.check_quorum(&operator.site)?;

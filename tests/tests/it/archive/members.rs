@@ -202,7 +202,18 @@ async fn clusters_with_the_same_id_do_not_mix_their_backups() {
         until("a proof", async || metric(&server, "proven_revision") == revision as f64).await;
     };
     let (old, data) = (PathBuf::from(source.path("old")), server.data_dir());
-    let wipe = || fs::remove_dir_all(&data).expect("ours");
+    // Only a start without the backups can found the cluster again.
+    let wipe = || {
+        fs::remove_dir_all(&data).expect("ours");
+        fs::rename(&source.location, source.path("away"))
+            .and_then(|()| fs::create_dir(&source.location))
+            .expect("ours");
+        server.spawn().expect("it starts");
+        server.stop().expect("it stops");
+        fs::remove_dir_all(&source.location)
+            .and_then(|()| fs::rename(source.path("away"), &source.location))
+            .expect("ours");
+    };
     let value = |flags: &[&str]| source.restore(flags).map(|(_, keys)| keys[0].value.clone());
     restart(&|| files::copy(&data, &old), "abandoned").await;
     restart(&|| (), "abandoned too").await;
@@ -224,7 +235,10 @@ async fn clusters_with_the_same_id_do_not_mix_their_backups() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bucket_that_refuses_or_hangs_delays_no_client_and_no_credential_is_logged() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut server = Server::mechi(&["--backup-to=s3://bucket/x", OFTEN, "--log-level=debug"]);
+    // A first start would wait for the bucket.
+    let mut server = Server::mechi(&["--log-level=debug"]).started();
+    server.must_stop();
+    server.flags.extend(["--backup-to=s3://bucket/x", "--backup-unencrypted", OFTEN].map(str::to_owned));
     let endpoint = format!("http://{}", listener.local_addr().expect("bound"));
     let secrets = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"].map(|name| (name, "hunter2\n"));
     let env = secrets.into_iter().chain([("AWS_ENDPOINT_URL_S3", endpoint.as_str())]);
@@ -257,4 +271,30 @@ async fn an_idle_cluster_reports_no_lag_between_its_objects() {
         source.list()[0]["to"]["time"].as_str().is_some_and(|time| *time < *written)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_member_does_not_found_a_cluster_that_has_backups() {
+    let source = Source::new();
+    let (mut server, mut client) = source.member(&[]).await;
+    source.proven(client.put("k", "v").await.expect("put")).await;
+    server.stop().expect("it runs");
+    fs::remove_dir_all(server.data_dir()).expect("ours");
+    server.refuses("mechictl backup restore");
+
+    server.flags.push("--initial-cluster-token=anew".into());
+    server.spawn().expect("it founds another cluster");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_start_waits_for_a_target_that_is_absent() {
+    let source = Source::new();
+    fs::remove_dir(&source.location).expect("ours");
+    let mut server = Server::mechi(&[]);
+    server.flags = source.flags(&[]);
+    server.spawn_only().expect("starts");
+    server.log_with("--backup-to, which may hold the data");
+
+    fs::create_dir(&source.location).expect("ours");
+    server.wait_ready().expect("it serves");
 }

@@ -2,6 +2,7 @@
 
 mod buckets;
 mod clocks;
+mod credentials;
 mod doubts;
 mod faults;
 mod forks;
@@ -67,8 +68,12 @@ impl Source {
 
     /// The flags of a member that writes here.
     fn flags(&self, more: &[&str]) -> Vec<String> {
-        let key = self.key_file.iter().map(|file| format!("--backup-key-file={file}"));
-        key.chain([format!("--backup-to={}", self.location)]).chain(more.iter().map(|flag| flag.to_string())).collect()
+        let key =
+            self.key_file.as_ref().map_or("--backup-unencrypted".into(), |file| format!("--backup-key-file={file}"));
+        [key, format!("--backup-to={}", self.location)]
+            .into_iter()
+            .chain(more.iter().map(|flag| flag.to_string()))
+            .collect()
     }
 
     /// Starts a cluster of one member that writes here.

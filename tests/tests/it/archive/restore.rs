@@ -38,7 +38,8 @@ async fn a_restored_member_has_the_keys_leases_and_users_of_the_moment() {
     let restored = source.revive(&[&format!("--at={good}")]);
     let mut client = restored.client().await;
     let all = client.all().await.expect("keys");
-    assert_eq!((all.kvs, all.header.expect("a header").revision), (wanted, good + 1_000_000_000));
+    assert_eq!(all.kvs, wanted);
+    assert!(all.header.expect("a header").revision >= good + 1_000_000_000);
     let lease = client.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await.expect("asked");
     assert_eq!((lease.get_ref().granted_ttl, lease.get_ref().keys.len()), (600, 1));
     assert_eq!(client.auth.user_list(pb::AuthUserListRequest {}).await.expect("users").into_inner().users, ["ann"]);

@@ -70,13 +70,13 @@ async fn a_survivor_without_a_quorum_serves_only_root_and_only_a_snapshot() {
     survivor.log_with("it serves only `snapshot save`");
     let file = cluster.home().join("saved.db");
     for (user, reason) in [("--user=root:wrong", "authentication failed"), ("--debug=false", "user name is empty")] {
-        survivor.mechictl(&format!("{user} snapshot save {}", text(&file))).fails_with(reason);
+        survivor.mechictl(&format!("{user} snapshot save --allow-stale {}", text(&file))).fails_with(reason);
     }
-    for program in [oracle::mechictl(), oracle::etcd_3_7("etcdctl")] {
+    for (program, flag) in [(oracle::mechictl(), "--allow-stale"), (oracle::etcd_3_7("etcdctl"), "--debug=false")] {
         command::ctl(
             program,
             &survivor.endpoint(),
-            &format!("--dial-timeout=60s {ROOT} snapshot save {}", text(&file)),
+            &format!("--dial-timeout=60s {ROOT} snapshot save {flag} {}", text(&file)),
         )
         .ok();
     }

@@ -41,13 +41,14 @@ async fn a_restored_cluster_is_another_one_with_a_higher_revision() {
 fn a_member_that_was_restored_alone_refuses_to_start_if_a_listed_member_was_too() {
     let source = Server::mechi(&[]).started();
     let path = save(&source);
-    let members = Server::group(2, |_| Server::mechi(&[]));
+    let mut members = Server::group(2, |_| Server::mechi(&["--auto-join"]));
     for member in &members {
         let [name, data_dir, peer_url, _] = member.identity_flags();
         command::run(oracle::mechictl(), ["snapshot", "restore", text(&path), &name, &data_dir, &peer_url]).ok();
     }
 
     // The first start is legitimate: the other members of the list could still join.
+    members[0].flags.push("--assume-lost=m2".into());
     members[0].spawn().expect("it serves");
     members[1].refuses("were both made from the same cluster");
 }

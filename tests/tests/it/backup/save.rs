@@ -92,7 +92,7 @@ async fn a_killed_save_or_import_leaves_nothing_incomplete() {
 fn commands_without_a_timeout_warn_while_they_cannot_connect() {
     use std::io::{BufRead, BufReader};
     let stopped = Server::mechi(&[]);
-    for words in [&["snapshot", "save", "backup.db"][..], &["user", "list"], &["watch", "k"]] {
+    for words in [&["snapshot", "save", "--allow-stale", "backup.db"][..], &["user", "list"], &["watch", "k"]] {
         let mut command = Command::new(oracle::mechictl());
         command.current_dir(&stopped.home).args(["--endpoints", &stopped.endpoint()]).args(words);
         let mut child = command.stderr(std::process::Stdio::piped()).spawn().expect("it runs");

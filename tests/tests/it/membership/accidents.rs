@@ -121,7 +121,8 @@ async fn one_member_goes_on_alone_after_the_majority_is_lost() {
     lost[1].must_kill();
     let Ran { is_done, said, .. } = recover(&left, "");
     assert!(is_done && said.contains("nothing was changed"), "{said}");
-    let Ran { is_done, said, .. } = recover(&left, "--new-cluster");
+    let Ran { is_done, said, .. } =
+        recover(&left, &format!("--new-cluster --assume-lost={},{}", lost[0].name, lost[1].name));
     assert!(is_done && said.contains(&lost[0].endpoint()), "the endpoints of lost members are named: {said}");
     left.spawn().expect("it starts alone");
     cluster.take_in(left);

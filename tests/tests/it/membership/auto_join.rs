@@ -64,7 +64,7 @@ fn a_majority_without_data_waits_while_the_last_member_is_down() {
     members[..2].iter().for_each(lose_data);
     members[..2].iter().for_each(|member| member.spawn_only().expect("it starts"));
     for member in &members[..2] {
-        assert!(member.log_with(WAITS).contains("connection refused"));
+        assert!(member.log_with(WAITS).contains("Connection refused"));
         assert!(!member.data_dir().join("member").exists());
     }
 }

@@ -3,6 +3,9 @@
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::careless::site::Site;
 
+/// Names the first four machines as lost. A recovery heeds that only for those that do not answer.
+pub(super) const LOST: &str = "--assume-lost=m0,m1,m2,m3";
+
 /// Five machines, with a cluster on the first `members`.
 pub(super) fn site(members: usize) -> Site {
     Site::founded(5, members, false).expect("the cluster starts")

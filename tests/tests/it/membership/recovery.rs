@@ -1,7 +1,7 @@
 //! `mechi recover` and `--force-new-cluster` never leave two clusters that accept writes.
 
 use super::careless::*;
-use mechi_harness::command::Ran;
+use mechi_harness::command::{self, Ran};
 use mechi_tests::careless::site::{FORCE, Site};
 
 const REMOVED: &str = "was removed from its cluster";
@@ -17,6 +17,24 @@ fn force(site: &mut Site, n: usize) {
     start(site, &[n]);
 }
 
+/// The flag that a refused recovery advises. It has the ids of members whose names this one has not learnt yet.
+fn advised_flag(refused: &Ran) -> String {
+    refused.fails_with("--assume-lost=");
+    refused.said.split_whitespace().next_back().expect("the flag ends the message").to_owned()
+}
+
+/// Like [`recover`], with all silent members named as lost.
+fn recover_alone(site: &Site, n: usize) {
+    recover(site, n, &[&advised_flag(&recover(site, n, &[]))]).ok();
+}
+
+/// Like [`force`], with all silent members named as lost.
+fn force_alone(site: &mut Site, n: usize) {
+    let lost = advised_flag(&site.mechi(&["recover", "--new-cluster"], &site.unit_flags(n)));
+    site.machines[n].flags.push(lost);
+    force(site, n);
+}
+
 #[test]
 fn a_recovery_without_certificates_is_refused_while_members_with_tls_listen() {
     let mut site = Site::founded(3, 3, true).expect("the cluster starts");
@@ -27,7 +45,7 @@ fn a_recovery_without_certificates_is_refused_while_members_with_tls_listen() {
     start(&mut site, &[0]);
     assert_eq!(put(&site, 0, "b"), cluster);
     kill(&site, &[0, 1, 2]);
-    recover(&site, 0, &[]).ok();
+    recover_alone(&site, 0);
 }
 
 #[test]
@@ -51,13 +69,13 @@ fn members_that_time_out_must_be_named_as_lost_and_stop_when_they_return() {
 fn old_members_stop_when_they_reach_a_forced_cluster_and_stay_stopped_without_it() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    force(&mut site, 0);
+    force_alone(&mut site, 0);
     put(&site, 0, "a");
     start(&mut site, &[1, 2]);
     [1, 2].iter().for_each(|n| ends_with(&site, *n, REMOVED));
     kill(&site, &[0]);
     [1, 2].iter().for_each(|n| is_refused(&mut site, *n, REMOVED));
-    recover(&site, 1, &[]).fails_with("this member was removed");
+    recover(&site, 1, &[]).fails_with("--assume-lost=");
 }
 
 #[test]
@@ -66,7 +84,7 @@ fn a_recovered_cluster_at_a_new_address_stops_old_members_that_cannot_find_it() 
     kill(&site, &[0, 1, 2]);
     site.copy(&site.data_dir(0), &site.data_dir(3)).expect("copies");
     site.machines[3].cluster = site.initial_cluster(&[3]);
-    force(&mut site, 3);
+    force_alone(&mut site, 3);
     put(&site, 3, "a");
     start(&mut site, &[0, 1, 2]);
     [0, 1, 2].iter().for_each(|n| ends_with(&site, *n, REMOVED));
@@ -76,7 +94,7 @@ fn a_recovered_cluster_at_a_new_address_stops_old_members_that_cannot_find_it() 
 fn of_two_members_that_were_both_recovered_only_one_serves() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    [0, 1].iter().for_each(|n| _ = recover(&site, *n, &[]).ok());
+    [0, 1].iter().for_each(|n| recover_alone(&site, *n));
     start(&mut site, &[0]);
     put(&site, 0, "a");
     is_refused(&mut site, 1, "only one of them may accept writes");
@@ -87,7 +105,7 @@ fn of_two_members_that_were_both_recovered_only_one_serves() {
 fn a_recovered_member_does_not_start_while_the_old_cluster_serves_newer_writes() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    recover(&site, 0, &[]).ok();
+    recover_alone(&site, 0);
     start(&mut site, &[1, 2]);
     put(&site, 1, "later");
     is_refused(&mut site, 0, "still serves");
@@ -98,7 +116,7 @@ fn a_recovered_member_does_not_start_while_the_old_cluster_serves_newer_writes()
 fn of_two_recovered_clusters_that_meet_while_they_run_one_stops() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    [0, 1].iter().for_each(|n| _ = recover(&site, *n, &[]).ok());
+    [0, 1].iter().for_each(|n| recover_alone(&site, *n));
     start(&mut site, &[0]);
     site.grow(0, 3).expect("it joins");
     freeze(&site, &[0]);
@@ -118,7 +136,7 @@ fn a_stale_member_that_was_recovered_does_not_stop_its_cluster_at_new_addresses(
     [1, 2].iter().for_each(|n| site.machines[*n].cluster = site.initial_cluster(&[0, 1, 2]));
     start(&mut site, &[1, 2]);
     assert_eq!(put(&site, 1, "later"), put(&site, 2, "later"));
-    recover(&site, 0, &[]).ok();
+    recover_alone(&site, 0);
     is_refused(&mut site, 0, "still serves");
     assert!(has(&site, 2, "later"));
 }
@@ -127,7 +145,7 @@ fn a_stale_member_that_was_recovered_does_not_stop_its_cluster_at_new_addresses(
 fn a_force_flag_that_stays_in_the_unit_acts_again_only_after_a_start_without_it() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    force(&mut site, 0);
+    force_alone(&mut site, 0);
     let cluster = put(&site, 0, "a");
     [1, 2].iter().for_each(|n| site.grow(0, *n).expect("it joins"));
     kill(&site, &[0, 1, 2]);
@@ -142,7 +160,7 @@ fn a_force_flag_that_stays_in_the_unit_acts_again_only_after_a_start_without_it(
     start(&mut site, &[0]);
     put(&site, 0, "c");
     kill(&site, &[0, 1, 2]);
-    force(&mut site, 0);
+    force_alone(&mut site, 0);
     assert_ne!(put(&site, 0, "d"), cluster);
     assert_eq!(listed(&site, 0), [0]);
 }
@@ -163,7 +181,7 @@ fn the_force_flag_leaves_one_member_also_if_that_was_the_only_voter() {
     let mut site = site(1);
     site.add(0, 1).ok();
     kill(&site, &[0]);
-    force(&mut site, 0);
+    force_alone(&mut site, 0);
     assert_eq!(listed(&site, 0), [0]);
 }
 
@@ -173,13 +191,38 @@ fn an_interrupted_recovery_is_named_at_the_start_and_can_be_repeated() {
     put(&site, 0, "a");
     kill(&site, &[0, 1, 2]);
     site.copy(&site.data_dir(0), &site.data_dir(3)).expect("copies");
-    recover(&site, 3, &[]).ok();
+    recover_alone(&site, 3);
     // A recovery writes these files before its WAL entry.
     for file in ["member/founders", "member/identity"] {
         std::fs::copy(site.data_dir(3).join(file), site.data_dir(0).join(file)).expect("copies");
     }
     is_refused(&mut site, 0, "was interrupted");
-    recover(&site, 0, &[]).ok();
+    recover_alone(&site, 0);
     start(&mut site, &[0]);
     assert!(has(&site, 0, "a"));
+}
+
+#[test]
+fn a_refused_connection_does_not_show_that_a_member_is_stopped() {
+    let site = site(3);
+    kill(&site, &[0, 1, 2]);
+    let recover = |lost| site.mechi(&["recover", "--new-cluster", lost], &site.unit_flags(0));
+    recover("--assume-lost=").fails_with("cannot tell whether the old cluster still runs");
+    recover("--assume-lost=m1").fails_with("--assume-lost=m1,m2");
+    recover("--assume-lost=m1,m2").ok();
+}
+
+#[test]
+fn a_look_changes_no_file() {
+    let site = site(3);
+    put(&site, 0, "a");
+    kill(&site, &[0, 1, 2]);
+    let files = || {
+        let listing = ["-type", "f", "-printf", "%p %s %T@\\n"].map(str::to_owned);
+        command::run("find", [site.data_dir(0).display().to_string()].into_iter().chain(listing)).ok()
+    };
+
+    let before = files();
+    assert!(site.mechi(&["recover"], &site.unit_flags(0)).ok().contains("the WAL ends at term"));
+    assert_eq!(files(), before);
 }

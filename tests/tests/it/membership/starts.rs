@@ -63,6 +63,7 @@ fn a_survivor_does_not_take_part_in_a_cluster_that_wiped_members_have_founded_ag
         freeze(&site, &[0]);
         kill(&site, if is_frozen { &[1, 2] } else { &[0, 1, 2] });
         [1, 2].iter().for_each(|n| site.wipe(*n).expect("ours"));
+        [1, 2].iter().for_each(|n| site.machines[*n].flags.push("--assume-lost=m0".into()));
         start(&mut site, &[1, 2]);
         put(&site, 1, "new");
         if is_frozen {
@@ -72,7 +73,7 @@ fn a_survivor_does_not_take_part_in_a_cluster_that_wiped_members_have_founded_ag
         }
         is_refused(&mut site, 0, "was founded again");
         kill(&site, &[1, 2]);
-        site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)).ok();
+        site.mechi(&["recover", "--new-cluster", LOST], &site.unit_flags(0)).ok();
         start(&mut site, &[0]);
         assert!(has(&site, 0, "old"));
     }
@@ -82,6 +83,7 @@ fn a_survivor_does_not_take_part_in_a_cluster_that_wiped_members_have_founded_ag
 fn a_founder_that_never_starts_can_be_removed() {
     let mut site = Site::new(3, false, &oracle::mechi()).expect("machines");
     (0..2).for_each(|n| site.machines[n].cluster = site.initial_cluster(&[0, 1, 2]));
+    (0..2).for_each(|n| site.machines[n].flags.push("--assume-lost=m2".into()));
     start(&mut site, &[0, 1]);
     let id = format!("{:x}", site.members(0).expect("it serves")[2].1);
     site.machines[0].server.log_with("all members support this feature level");
@@ -122,7 +124,7 @@ fn added_members_without_the_state_flag_do_not_found_a_second_cluster() {
 fn wiped_members_with_their_first_flags_do_not_found_a_recovered_cluster_again() {
     let mut site = site(3);
     kill(&site, &[0, 1, 2]);
-    site.mechi(&["recover", "--new-cluster"], &site.unit_flags(0)).ok();
+    site.mechi(&["recover", "--new-cluster", LOST], &site.unit_flags(0)).ok();
     start(&mut site, &[0]);
     put(&site, 0, "a");
     [1, 2].iter().for_each(|n| site.wipe(*n).expect("ours"));
@@ -216,4 +218,25 @@ fn a_member_whose_committed_entries_the_others_have_lost_stops_and_says_so() {
     start(&mut site, &[1, 2]);
     (0..40).for_each(|_| assert_ne!(put(&site, 2, "c"), 0));
     is_refused(&mut site, 0, "the leader lacks entries that this member has committed");
+}
+
+#[test]
+fn a_majority_without_its_volumes_waits_for_the_member_that_has_the_data() {
+    let mut site = site(3);
+    put(&site, 0, "a");
+    kill(&site, &[0, 1, 2]);
+    [1, 2].iter().for_each(|n| site.wipe(*n).expect("ours"));
+    start(&mut site, &[1, 2]);
+    [1, 2].iter().for_each(|n| _ = site.machines[*n].server.log_with("start with --assume-lost=m0\""));
+
+    start(&mut site, &[0]);
+    [1, 2].iter().for_each(|n| ends_with(&site, *n, "has already been bootstrapped"));
+}
+
+#[test]
+fn a_member_whose_directory_is_deleted_acknowledges_no_further_write() {
+    let site = site(1);
+    std::fs::rename(site.data_dir(0), site.path("gone")).expect("moves");
+    assert!(!site.mechictl(0, &["put", "a", "1"]).is_done);
+    ends_with(&site, 0, "keep writes in");
 }

@@ -194,7 +194,7 @@ async fn new_certificates_are_taken_into_use_without_a_failed_request() {
 #[test]
 fn a_member_of_another_ca_stays_out_and_both_logs_say_why() {
     let (authority, stranger) = (Authority::new("ca"), Authority::new("stranger"));
-    let cluster = Cluster::prepare(&authority, &[]);
+    let cluster = Cluster::prepare(&authority, &["--assume-lost=m3"]);
     issue(&stranger, "peer", 2).write(&cluster.members[2].home, "peer");
     cluster.members.iter().for_each(|member| member.spawn_only().expect("it starts"));
     cluster.members[..2].iter().for_each(|member| member.wait_ready().expect("two of three serve"));
@@ -222,6 +222,26 @@ async fn ghsa_3wh4_j44w_pg92_a_revocation_holds_when_http_has_its_own_listener()
     cluster.wait_for_files(1);
     let tls = Tls::ca(authority.pem()).identity(lost.certificate, lost.key);
     assert_refused(&cluster, tls, "Revoked").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revocation_holds_while_another_file_is_unusable() {
+    let authority = Authority::new("ca");
+    let cluster = Cluster::start(&authority, &["--client-crl-file=PKI/crl.pem"]);
+    let lost = authority.issue("lost", &[]);
+    cluster.replace("ca.crt", "half a file");
+    cluster.replace("crl.pem", &authority.revoke(&[&lost]));
+
+    for member in &cluster.members {
+        member.log_with("took the revocation list into use");
+    }
+    let tls = Tls::ca(authority.pem()).identity(lost.certificate, lost.key);
+    mechi_harness::wait::until("the list is read", async || {
+        let client =
+            mechi_client::Client::connect(mechi_harness::fixtures::config(cluster.endpoints()).tls(tls.clone())).await;
+        async { client?.get("k").await }.await.is_err_and(|error| error.to_string().contains("Revoked"))
+    })
+    .await;
 }
 
 /// Runs in a network namespace of its own, where the member has an address that is not loopback.

@@ -32,3 +32,20 @@ ctl $near get a
 stop
 
 refused "authentication is disabled" member $far
+
+# Without a quorum, a member may have missed a change of the password. It then accepts one only from its own machine.
+export ETCD_INITIAL_CLUSTER=default=http://localhost:2380,other=http://localhost:12380 ETCD_DATA_DIR=two.etcd
+ETCD_NAME=other ETCD_DATA_DIR=other.etcd ETCD_LISTEN_PEER_URLS=http://localhost:12380 \
+  ETCD_INITIAL_ADVERTISE_PEER_URLS=http://localhost:12380 member https://127.0.0.1:12379 &
+other=$!
+member $near &
+ctl $near user add root:secret
+ctl $near auth enable
+stop
+member $near,$far &
+ctl $far --user=root:secret get a
+kill $other && wait $other
+ctl $near --user=root:secret snapshot save --allow-stale saved.db
+refused "no leader\|timed out\|deadline" ctl $far --command-timeout=15s --dial-timeout=15s --user=root:secret \
+  snapshot save --allow-stale stolen.db
+stop
