@@ -1,4 +1,4 @@
-# Every setting that has an effect, with its default. Start with `mechi --config-file mechi.conf.yml`; all flags and ETCD_*
+# Every setting that has an effect, with its default. Start with `mechi --config-file mechi.conf.yml`; etcd's flags and
 # variables are then ignored. `mechi config --config-file mechi.conf.yml` shows what a file means, and all that is wrong.
 #
 # Nothing behind a colon means the default. Durations are written as 300ms, 10s or 1h30m; a bare number counts nanoseconds,
@@ -33,7 +33,7 @@ listen-client-http-urls:
 # URLs to listen on for metrics and health checks only; they may be on any address without TLS.
 listen-metrics-urls:
 
-# Quota of live data in bytes, above which writes are refused; 0 derives it from the disk's size, -1 means no quota.
+# Quota of live data in bytes, above which writes are refused; with 0 or -1, only the disk sets a limit.
 quota-backend-bytes: 0
 
 # Maximum number of operations in a transaction.
@@ -242,6 +242,9 @@ backup-to: ''
 # File with a key of 32 bytes (raw, hex or base64) that encrypts the backups.
 backup-key-file: ''
 
+# Allow backups to a bucket without --backup-key-file: everyone who can read the bucket can read all data.
+backup-unencrypted: false
+
 # Time between two writes of the newest changes to the backup.
 backup-interval: 5s
 
@@ -280,7 +283,7 @@ takeover-drop-v2: false
 # Take over with these keys, unconfirmed.
 takeover-trust-data: false
 
-# Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery, the first start after a restore, or a new cluster at their URLs.
+# Names or ids of members that do not respond and are known to be stopped permanently, separated by commas; for a recovery, a first start without them, or a new cluster at their URLs.
 assume-lost: ''
 
 # Disable fsync, for tests only: a power cut may lose acknowledged writes.
