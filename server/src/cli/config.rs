@@ -1,10 +1,10 @@
 //! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts
 //! nothing and reads no data.
 
-use super::{action, preflight};
+use super::{action, join, preflight};
 use crate::config::addresses::join_cluster;
 use crate::config::flags::{Flags, Source};
-use crate::config::reading::{Defaults, Invocation, Reading};
+use crate::config::reading::{Invocation, Reading};
 use crate::config::table::{self, Effect, FLAGS, Flag, Group};
 use crate::config::value::{Kind, shown_bytes};
 use crate::config::{Config, help};
@@ -48,7 +48,14 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let shown = match action::read(&args, env, &Defaults::new()) {
+    let joined = match join::stored_defaults(&args, env) {
+        Ok(joined) => joined,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let shown = match action::read(&args, env, &joined) {
         Invocation::Help => return print(HELP, ExitCode::SUCCESS),
         Invocation::Version => return print(&help::version(), ExitCode::SUCCESS),
         Invocation::Member(reading) => Report::new(&reading),
@@ -249,7 +256,7 @@ mod tests {
     fn shown(args: &[&str], env: &[(&str, &str)]) -> Report {
         let args: Vec<_> = args.iter().map(ToString::to_string).collect();
         let env: Vec<_> = env.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        let Invocation::Member(reading) = action::read(&args, &env, &Defaults::new()) else { panic!("no member") };
+        let Invocation::Member(reading) = action::read(&args, &env, &Default::default()) else { panic!("no member") };
         Report::new(&reading)
     }
 

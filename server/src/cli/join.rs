@@ -6,6 +6,7 @@
 
 use super::action::{self, Action};
 use crate::auth::tokens::hash;
+use crate::config::backup::Location;
 use crate::config::flags::Flags;
 use crate::config::reading::{Defaults, Invocation};
 use crate::config::safeguards::Safeguards;
@@ -169,8 +170,7 @@ impl<'a> CommandLine<'a> {
         let mut defaults = addresses(flags, url, socket.local_addr()?.ip());
         defaults.insert("name".into(), flags.get("name").into());
 
-        // Later starts need these flags, too.
-        let own_safeguards = Safeguards::of(flags).local;
+        let own_safeguards = local_safeguards(flags)?;
         defaults.extend(own_safeguards.clone());
 
         let mut request = Request {
@@ -251,6 +251,25 @@ impl<'a> CommandLine<'a> {
     }
 }
 
+/// The flags that name this machine's own files and places, as later starts need them: with absolute paths.
+///
+/// # Errors
+///
+/// A path does not exist. The token would be used up for a member that cannot start, or makes no backups.
+fn local_safeguards(flags: &Flags) -> Result<Defaults> {
+    let mut safeguards = Safeguards::of(flags).local;
+    for (flag, value) in &mut safeguards {
+        let path = match (flag.as_str(), value.parse()) {
+            ("backup-to", Ok(Location::Directory(path))) => path,
+            (flag, _) if flag.ends_with("-file") => value.as_str().into(),
+            _ => continue,
+        };
+        let absolute = path.metadata().and_then(|_| std::path::absolute(&path));
+        *value = absolute.with_context(|| format!("--{flag}: {}", path.display()))?.display().to_string();
+    }
+    Ok(safeguards)
+}
+
 /// Makes a key, adds it to `new_files` under `name`, and returns its signing request.
 fn new_key(name: &'static str, new_files: &mut Files) -> Result<String> {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
@@ -287,14 +306,16 @@ fn advertised(lists: &Defaults, flag: &str) -> Result<Vec<String>> {
 
 /// What the flags of a member ask for. If `mechi join` has stored flags in its data directory, they are the defaults.
 pub(super) fn member_action(args: &[String], env: &[(String, String)]) -> Result<Action> {
-    let Invocation::Member(reading) = action::read(args, env, &Defaults::new()) else {
-        return Ok(action::action(args, env));
-    };
+    Ok(action::action_with(args, env, &stored_defaults(args, env)?))
+}
+
+/// The flags that `mechi join` has stored in the data directory that these flags name; none if it has not joined.
+pub(super) fn stored_defaults(args: &[String], env: &[(String, String)]) -> Result<Defaults> {
+    let Invocation::Member(reading) = action::read(args, env, &Defaults::new()) else { return Ok(Defaults::new()) };
 
     // Treat an unreadable data directory as not joined. The member reports the error when it starts.
     let folder = reading.flags.data_dir().join(FOLDER);
-    let defaults = if folder.is_dir() { stored_flags(&folder)? } else { Defaults::new() };
-    Ok(action::action_with(args, env, &defaults))
+    if folder.is_dir() { stored_flags(&folder) } else { Ok(Defaults::new()) }
 }
 
 fn exists(folder: &Path) -> Result<bool> {

@@ -10,13 +10,13 @@ pub mod local;
 pub mod dump;
 pub mod export;
 pub mod certs;
+pub mod join;
 pub mod config;
 pub mod import;
 mod backup_listing;
 pub mod backup;
 pub mod prepare;
 pub mod recover;
-pub mod join;
 
 use crate::allocator;
 use crate::telemetry::logs;

@@ -37,7 +37,9 @@ impl Status {
         let cause = match &self.hung_disk {
             Some(hang) => hang,
             None if self.is_disk_full => "its disk is full",
-            None => "it is behind its leader: its disk, its processor or its link to the leader is too slow",
+            None => {
+                "it is behind its leader, or has only just caught up. If that lasts, check its disk, CPU and network"
+            }
         };
         self.is_stepped_out.then(|| format!("this member has stepped out, so use another one: {cause}"))
     }

@@ -97,12 +97,16 @@ fn a_machine_joins_only_with_what_protects_the_others_and_keeps_it() {
     let mut second = cluster.joining("m2", &cluster.first, &cluster.ctl("member token"));
     second.refuses("runs with --backup-to");
 
+    second.command_line.as_mut().expect("it has one").push("--backup-to=typo".into());
+    second.refuses("--backup-to: typo");
+
     let backups = format!("--backup-to={}/backups", cluster.home.path().display());
     second.command_line.as_mut().expect("it has one").push(backups);
     second.spawn().expect("it joins with the same token");
 
-    let stored = std::fs::read_to_string(second.data_dir().join("join/flags.json")).expect("reads");
-    assert!(stored.contains("backup-to") && stored.contains(r#""max-txn-ops": "7""#), "{stored}");
+    let shown = command::mechi(&format!("config --data-dir={}", second.data_dir().display())).ok();
+    let has = |flag: &str, end: &str| shown.lines().any(|line| line.starts_with(flag) && line.ends_with(end));
+    assert!(has("backup-to ", "/backups") && has("max-txn-ops ", " 7"), "{shown}");
 }
 
 #[test]

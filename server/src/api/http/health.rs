@@ -125,6 +125,9 @@ async fn health(method: Method, RawQuery(query): RawQuery, State(shared): State<
 /// Fails with the first reason why the member is not healthy: an alarm, no leader, or a failed read.
 async fn check_health(member: &Member, excluded_alarms: &[&str], consistency: Consistency) -> Result<(), String> {
     let status = (member.status)();
+    if let Some(reason) = status.why_stepped_out().filter(|_| consistency == Consistency::Linearizable) {
+        return Err(reason);
+    }
     for alarm in &status.alarms {
         let name = alarm.alarm().as_str_name();
         if matches!(alarm.alarm(), AlarmType::Nospace | AlarmType::Corrupt) && !excluded_alarms.contains(&name) {

@@ -91,7 +91,7 @@ async fn up_to_date_member(session: &Session) -> Result<Session, &'static str> {
 
     let (cluster_id, chosen) = current.pop().ok_or(
         "nothing was saved, since no endpoint has shown that it has all acknowledged writes. If the cluster has no \
-         quorum, --allow-stale saves what one endpoint has: choose a new file for that",
+         quorum, name one endpoint, a new file and --allow-stale",
     )?;
     if current.iter().any(|(other, _)| *other != cluster_id) {
         return Err("the endpoints are of different clusters");
