@@ -32,8 +32,10 @@ pub(super) fn check_founder(config: &Config, owner: &Identity) -> Result<()> {
 /// At the first start of a restored directory, the other members that `--initial-cluster` lists and the data does not.
 ///
 /// If those were restored in the same way, each would lead a cluster of its own.
-pub(super) fn missing_from_restore(config: &Config, state: &State) -> Vec<pb::Member> {
-    let is_restored = state.is_unproven() && state.predecessors.last().is_none_or(|old| old.is_imported);
+pub(super) fn missing_from_restore(config: &Config, own: u64, state: &State) -> Vec<pb::Member> {
+    // A member that joins later can get the same state as its first snapshot, and is not listed in it.
+    let is_first_start = state.is_unproven() && state.members.contains_key(&own);
+    let is_restored = is_first_start && state.predecessors.last().is_none_or(|old| old.is_imported);
     let listed = config.initial_cluster.iter().flatten().filter(|(name, _)| is_restored && **name != config.name);
 
     let is_in_data = |other: &pb::Member| {
@@ -47,8 +49,8 @@ pub(super) fn missing_from_restore(config: &Config, state: &State) -> Vec<pb::Me
 
 /// Refuses the first start of a restored directory whose flags list members that its data lacks. With `--auto-join`,
 /// the flags list those that are to join.
-pub(super) fn check_restored(config: &Config, state: &State) -> Result<()> {
-    let missing = Vec::from_iter(missing_from_restore(config, state).into_iter().map(|member| member.name));
+pub(super) fn check_restored(config: &Config, own: u64, state: &State) -> Result<()> {
+    let missing = Vec::from_iter(missing_from_restore(config, own, state).into_iter().map(|member| member.name));
     if !missing.is_empty() && !config.auto_join {
         bail!(
             "data directory {} was restored as a cluster without {}, but --initial-cluster lists them: each part would \

@@ -190,7 +190,7 @@ impl Bootstrap {
             );
         }
 
-        claims::check_restored(config, state)?;
+        claims::check_restored(config, own_id, state)?;
         claims::check_members(config, own_id, state, &self.members)
     }
 

@@ -81,7 +81,7 @@ impl Bootstrap {
     ///
     /// One of them was restored separately.
     pub(super) async fn await_joiners(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Result<()> {
-        let mut silent = claims::missing_from_restore(config, state);
+        let mut silent = claims::missing_from_restore(config, self.identity.member_id, state);
         let mut warned_at = Instant::now();
         loop {
             let targets: Vec<_> = silent.iter().map(|member| (member, listed_urls(member))).collect();

@@ -120,6 +120,8 @@ fn a_restore_without_cluster_flags_is_refused_as_one_of_several_members_until_it
     let refused = restored.check(&config(dir.path(), &A), &state).unwrap_err().to_string();
     assert!(refused.contains("was restored as a cluster without b, c"), "{refused}");
     restored.check(&config(dir.path(), &A[..2]), &state).unwrap();
+    let joiner = state.members.keys().max().unwrap().wrapping_add(1);
+    super::claims::check_restored(&config(dir.path(), &A), joiner, &state).unwrap();
     state.applied_index = 2;
     restored.check(&config(dir.path(), &A), &state).unwrap();
 }

@@ -116,10 +116,18 @@ pub(super) fn limit_prefix(operator: &mut Operator) -> Result<()> {
 /// Another program fills a member's disk for a moment, in which the member is restarted.
 pub(super) fn fill_disk(operator: &mut Operator) -> Result<()> {
     let n = operator.any();
-    let filler = operator.site.fill_disk(n, "filler", 0)?;
     operator.run("restart.md", n, &[("curl", "curl -s")])?;
+
+    let filler = operator.site.fill_disk(n, "filler", 0)?;
+    operator.site.stop(n)?;
+    operator.site.start(n)?;
+    // It steps out a moment later, so a client may never find it serving.
+    let has_started = || operator.site.machines[n].server.log().contains("ready to serve client requests");
+    wait::blocking_within(MUST_MAX, has_started).context("a member does not start on a full disk")?;
     operator.judge.check_quorum(&operator.site)?;
-    Ok(std::fs::remove_file(filler)?)
+
+    std::fs::remove_file(filler)?;
+    operator.site.must_serve(n)
 }
 
 /// Changes files with `change`, and waits until every member has loaded them.
