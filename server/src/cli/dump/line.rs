@@ -25,7 +25,7 @@ pub(super) fn size(bytes: &[u8]) -> String {
     format!("({} bytes)", bytes.len())
 }
 
-/// How to show a value: [`bytes`] or [`size`].
+/// How to show a value: [`bytes()`] or [`size`].
 type ShowValue = fn(&[u8]) -> String;
 
 /// Writes bytes as hexadecimal digits.
