@@ -94,7 +94,7 @@ pub async fn survey(
     replies
 }
 
-/// The name by which the operator knows the member at `url`. Until the member has published one, only the flags have it.
+/// The name by which the operator knows the member at `url`. Until it is published, only the flags have it.
 fn name_of(member: &pb::Member, url: &Url, config: &Config) -> String {
     let in_flags =
         config.initial_cluster.iter().flatten().find(|(_, urls)| member.name.is_empty() && urls.contains(url));

@@ -1,5 +1,5 @@
-//! Several users with random roles get the same answers from Mechi and from etcd 3.7.5. Older versions of etcd have published
-//! ways around their permissions.
+//! Several users with random roles get the same answers from Mechi and from etcd 3.7.5. Older versions of etcd have
+//! published ways around their permissions.
 
 use bytes::Bytes;
 use mechi_harness::client::Client;

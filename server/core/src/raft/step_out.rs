@@ -1,4 +1,4 @@
-//! Decides when a member that cannot keep up *steps out*: it turns its clients away, so that they move to other members.
+//! Decides when a member that cannot keep up *steps out*: it turns its clients away, so that they use the others.
 //!
 //! One rule serves for every cause, be it a full disk, a hung one or a slow link. The leader judges, since a follower
 //! whose messages are late cannot see that they are. Each follower reports its applied index in its responses to

@@ -81,10 +81,10 @@ pub(crate) fn for_joined(config: &Config, refusal: &str) -> &'static str {
 /// The refusal of a first start whose `--backup-to` has backups of a cluster with the id `cluster`.
 pub(super) fn restore_backups(config: &Config, cluster: u64) -> String {
     format!(
-        "--backup-to has backups of cluster {cluster:x}, but data directory {} is empty, and these flags would found an \
-         empty cluster with that id. If --data-dir is wrong or its volume is not mounted, correct that. If the data of \
-         all members is lost, bring it back with `mechictl backup restore`. To begin anew instead, give all members \
-         another --initial-cluster-token",
+        "--backup-to has backups of cluster {cluster:x}, but data directory {} is empty, and these flags would found \
+         an empty cluster with that id. If --data-dir is wrong or its volume is not mounted, correct that. If the \
+         data of all members is lost, bring it back with `mechictl backup restore`. To begin anew instead, give all \
+         members another --initial-cluster-token",
         config.data_dir.display()
     )
 }

@@ -185,8 +185,8 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
     })
 }
 
-/// Starts a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the lock
-/// or the leadership, which the program can use as a fencing token.
+/// Starts a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the
+/// lock or the leadership, which the program can use as a fencing token.
 fn start(candidate: &Candidate, kind: &str, words: &[Vec<u8>]) -> Result<Child, Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);
