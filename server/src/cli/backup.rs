@@ -57,6 +57,7 @@ pub(super) enum Command {
         key_file: Option<PathBuf>,
     },
     /// Show which revisions and times can be restored; needs no key
+    #[command(mut_arg("scratch_dir", |arg| arg.hide(true)))]
     List {
         #[command(flatten)]
         source: Source,
@@ -239,15 +240,25 @@ impl Source {
 }
 
 fn list(source: &Source, format: Format) -> Result<()> {
+    ensure!(source.scratch_dir.is_none(), "--scratch-dir has no effect on `list`");
     let (target, clusters) = source.open()?;
 
     let mut objects = Vec::new();
     for cluster in clusters {
+        let key_fits = target.key_id().map(|key| cluster.key == Some(key));
         let backups = source.backups(&target, &cluster)?;
         if format == Format::Json {
-            objects.extend(backup_listing::json(&cluster, &backups));
+            for mut object in backup_listing::json(&cluster, &backups) {
+                if let Some(key_fits) = key_fits {
+                    object["key_fits"] = key_fits.into();
+                }
+                objects.push(object);
+            }
         } else {
             print_line(backup_listing::text(&cluster, &backups));
+            if key_fits == Some(false) {
+                print_line(format!("note: the backups in {cluster} are not encrypted with the key of --key-file"));
+            }
         }
     }
 

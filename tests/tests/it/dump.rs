@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 fn dump(server: &Server, flags: &str) -> Ran {
-    command::mechi(&format!("dump --values --data-dir={} {flags}", server.data_dir().display()))
+    command::mechi(&format!("dump --data-dir={} {flags}", server.data_dir().display()))
 }
 
 /// The records of one kind in a JSON dump.
@@ -48,7 +48,7 @@ async fn filled() -> Server {
 async fn a_dump_shows_a_member_without_changing_it() {
     let server = filled().await;
     let before = state(&server.data_dir());
-    let shown = dump(&server, "-w json --keys");
+    let shown = dump(&server, "--values -w json --keys");
     assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{}", shown.out);
     assert!(state(&server.data_dir()) == before, "a dump changes nothing");
 
@@ -83,10 +83,10 @@ async fn a_dump_shows_a_member_without_changing_it() {
     assert_eq!(keys, [r#""a\n""#, r#""b""#, r#""c""#, r#""large""#]);
     assert_eq!(facts(&shown, "found")[0]["sum"], "right");
 
-    let some = dump(&server, "--wal -w json --from-index 4 --limit 2");
+    let some = dump(&server, "--values --wal -w json --from-index 4 --limit 2");
     assert_eq!(facts(&some, "entry").iter().map(|fact| fact["index"].as_u64()).collect::<Vec<_>>(), [Some(4), Some(5)]);
     assert!(facts(&some, "store").is_empty() && facts(&some, "snapshot").iter().all(|fact| fact.get("file").is_none()));
-    let lines = dump(&server, "--wal");
+    let lines = dump(&server, "--values --wal");
     assert!(
         lines.out.contains(r#"    command  index "#) && lines.out.contains(r#"does put "b" = "1""#),
         "{}",
@@ -111,7 +111,7 @@ async fn a_dump_names_the_place_of_damage() {
     let wal = server.data_dir().join("member/wal");
     let segment = |name: &str| wal.join(Path::new(name).file_name().expect("a file"));
     // Damages the batch with `large`, in the middle of the committed entries.
-    let whole = dump(&server, "--wal -w json");
+    let whole = dump(&server, "--values --wal -w json");
     assert_eq!(whole.code, Some(0), "{}", whole.out);
     let file = facts(&whole, "segment")[0]["file"].as_str().expect("text").to_owned();
     let batches = facts(&whole, "batch");
@@ -120,7 +120,7 @@ async fn a_dump_names_the_place_of_damage() {
     files::flip(&segment(&file), offset + 5_000);
     let before = state(&server.data_dir());
 
-    let shown = dump(&server, "--wal -w json");
+    let shown = dump(&server, "--values --wal -w json");
     assert_eq!(shown.code, Some(1));
     let told: Vec<_> =
         facts(&shown, "damage").iter().map(|fact| (fact["file"].clone(), fact["offset"].clone())).collect();
@@ -133,7 +133,7 @@ async fn a_dump_names_the_place_of_damage() {
 
     // Damages its header, too: its length is then unknown, and the dump continues at the next intact batch.
     files::flip(&segment(&file), offset + 8);
-    let shown = dump(&server, "--wal -w json");
+    let shown = dump(&server, "--values --wal -w json");
     let next = offset + large["bytes"].as_u64().expect("a number");
     let what = format!("no intact batch header up to byte {next}");
     let gap = facts(&shown, "damage").into_iter().find(|fact| fact["what"] == what.as_str());

@@ -17,6 +17,8 @@ pub(crate) struct Call {
     pub(crate) program: Arc<Program>,
     pub(crate) path: Path,
     pub(crate) flags: Flags,
+    /// The flags that the command line, and not a variable, has changed from their defaults.
+    pub(crate) given_flags: Vec<&'static str>,
     /// The raw words of the command line, starting with the program's name. The `watch` command parses them itself.
     pub(crate) words: Vec<Vec<u8>>,
     /// The variables that begin with `ETCDCTL_`.
@@ -31,7 +33,8 @@ impl Call {
     pub(crate) fn new(program: Arc<Program>, path: Path, flags: Flags, words: Vec<Vec<u8>>) -> Self {
         let variables = environment::variables();
         let invocation = invocation(&program, &flags);
-        Self { program, path, flags, words, variables, invocation, is_environment_read: false }
+        let given_flags = flags.given().collect();
+        Self { program, path, flags, given_flags, words, variables, invocation, is_environment_read: false }
     }
 
     /// The entries of `--endpoints`. Skips empty entries, since a list generated from a template often ends in a comma.

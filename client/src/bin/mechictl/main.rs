@@ -1,8 +1,8 @@
 //! `mechictl`: etcdctl's commands for Mechi and etcd. When run under the name `etcdctl`, the program behaves exactly
 //! like etcdctl.
 //!
-//! In reading order: `cli` (finds the command and parses its flags), `commands` (send the requests), `printers` (format
-//! the responses), `go` (formats of Go's standard library).
+//! In reading order: `cli` (finds the command and parses its flags), `ignored` (refuses flags without effect),
+//! `commands` (send the requests), `printers` (format the responses), `go` (formats of Go's standard library).
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -13,6 +13,7 @@ mod decode;
 mod exit;
 mod failures;
 mod go;
+mod ignored;
 mod limits;
 mod log;
 mod metrics;

@@ -7,6 +7,7 @@ use crate::call::Call;
 use crate::cli::environment;
 use crate::exit::{BAD_CONNECTION, ERROR, Exit, bad_args};
 use crate::failures::{self, Failure};
+use crate::ignored;
 use crate::limits::{PASSWORD_TRIAL_MAX, PROBE_DELAY, SLOW_CALL_TIME};
 use crate::log;
 use crate::output::complain;
@@ -29,6 +30,8 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) printer: Printer,
     pub(crate) program: Arc<Program>,
+    /// Whether `--command-timeout` or its variable is set.
+    is_timeout_given: bool,
 }
 
 impl Session {
@@ -52,6 +55,7 @@ impl Session {
     async fn connect(call: &Call, config: Config, printer: Printer) -> Result<Self, Exit> {
         let config = config.request_timeout(call.flags.duration("command-timeout"));
         let program = call.program.clone();
+        let is_timeout_given = call.flags.changed("command-timeout");
 
         let lazy = Client::lazy(config.clone()).map_err(|error| match &error {
             // For etcdctl, an unusable TLS file is a bad argument.
@@ -59,7 +63,7 @@ impl Session {
             _ => bad_connection(&error),
         })?;
         if config.credentials.is_none() {
-            return Ok(Self { client: lazy, printer, program });
+            return Ok(Self { client: lazy, printer, program, is_timeout_given });
         }
 
         // Log in now, since wrong credentials have an exit code of their own.
@@ -72,7 +76,7 @@ impl Session {
             // The command's first call tries again, and reports the error.
             Err(_) => lazy,
         };
-        Ok(Self { client, printer, program })
+        Ok(Self { client, printer, program, is_timeout_given })
     }
 
     /// A session with a single endpoint.
@@ -106,6 +110,14 @@ impl Session {
             });
         }
         self.client.with_timeout(None)
+    }
+
+    /// Returns the client for a short call on which etcdctl sets no timeout. mechictl sets one if the user gives one.
+    pub(crate) fn client_with_given_timeout(&self) -> Client {
+        if self.is_timeout_given && !self.program.imitates_etcdctl() {
+            return self.client.clone();
+        }
+        self.client_without_timeout()
     }
 
     /// Waits for a response. Logs a failure, and returns etcdctl's message.
@@ -174,6 +186,8 @@ async fn warn_if_unreachable(mut config: Config) {
 
 /// Builds the configuration from the flags. Asks for a missing password.
 pub(crate) async fn config(call: &Call) -> Result<Config, Exit> {
+    ignored::check_connection(call)?;
+
     let flags = &call.flags;
     if flags.on("debug") {
         for flag in environment::inherited(&call.path) {

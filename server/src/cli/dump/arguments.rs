@@ -1,6 +1,7 @@
 //! The arguments of `mechi dump`.
 
-use clap::{Parser, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, ValueEnum};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -40,7 +41,7 @@ pub(in crate::cli) struct Arguments {
     /// Maximum number of WAL entries, and of keys in each list; 0 for all
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: u64,
-    /// Print values also if the output is no terminal; JSON then includes whole commands, in hex
+    /// Print WAL values also if the output is no terminal; JSON then includes whole commands, in hex
     #[arg(long)]
     values: bool,
     /// Output format
@@ -55,6 +56,25 @@ enum Form {
 }
 
 impl Arguments {
+    /// Refuses a flag that concerns none of the selected parts. clap's `requires` cannot say that, because all parts
+    /// are selected by default.
+    pub(super) fn check(&self) -> Result<(), clap::Error> {
+        let why = if self.keys && !self.snapshots() && !self.store() {
+            "--keys needs --snapshots or --store"
+        } else if self.wal() {
+            return Ok(());
+        } else if self.from_index > 0 {
+            "--from-index needs --wal"
+        } else if self.values {
+            "--values needs --wal"
+        } else if self.limit > 0 && !self.keys {
+            "--limit needs --wal or --keys"
+        } else {
+            return Ok(());
+        };
+        Err(Self::command().error(ErrorKind::MissingRequiredArgument, why))
+    }
+
     /// Whether the WAL is to be printed.
     pub(super) fn wal(&self) -> bool {
         self.wal || self.has_no_part_flag()
@@ -95,7 +115,8 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
-        Arguments::try_parse_from(line.split_whitespace())
+        let arguments = Arguments::try_parse_from(line.split_whitespace())?;
+        arguments.check().map(|()| arguments)
     }
 
     #[test]
@@ -122,6 +143,10 @@ mod tests {
             ("--from-index -1", "invalid value '-1' for '--from-index <INDEX>'"),
             ("-w yaml", "invalid value 'yaml' for '--write-out <FORMAT>'\n  [possible values: simple, json]"),
             ("--wal=1", "unexpected value '1' for '--wal' found"),
+            ("--wal --keys", "--keys needs --snapshots or --store"),
+            ("--store --from-index=7", "--from-index needs --wal"),
+            ("--store --keys --values", "--values needs --wal"),
+            ("--snapshots --limit=3", "--limit needs --wal or --keys"),
         ] {
             let error = parse(line).unwrap_err();
             assert!(error.to_string().starts_with(&format!("error: {why}")), "{line}: {error}");

@@ -34,6 +34,10 @@ use std::process::ExitCode;
 /// (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
     let arguments = Arguments::parse_from(args);
+    if let Err(error) = arguments.check() {
+        error.exit();
+    }
+
     let mut out = Out::new(arguments.is_json(), Box::new(io::BufWriter::new(io::stdout().lock())));
 
     match dump(&arguments, &mut out).and_then(|()| out.finish().context("write")) {

@@ -4,6 +4,7 @@
 mod bytes;
 mod doctor;
 mod dump;
+mod flags;
 mod mirror;
 mod newest;
 mod own;

@@ -3,6 +3,7 @@
 use super::command::{Action, Command};
 use super::flags::{Flag, bytes};
 
+/// `--scratch-dir` must stay last: `list` applies no changes, and slices it off.
 const SOURCE_FLAGS: &[Flag] = &[
     bytes("key-file", "", "the file that the members' --backup-key-file names"),
     bytes("cluster", "", "only the cluster with this id or this folder"),
@@ -23,7 +24,7 @@ pub(super) static BACKUP: Command = Command::group(
         )
         .flags(&[bytes("key-file", "", "the file for the members' --backup-key-file")]),
         &Command::new("list", "list <source>", "Shows which revisions and times can be restored", Action::Backup)
-            .flags(SOURCE_FLAGS),
+            .flags(SOURCE_FLAGS.split_at(SOURCE_FLAGS.len() - 1).0),
         &Command::new("verify", "verify <source>", "Replays the backups, and checks their digests", Action::Backup)
             .flags(SOURCE_FLAGS),
         &Command::new(

@@ -262,6 +262,18 @@ impl Flags {
         self.setting(name).is_changed
     }
 
+    /// The names of the flags whose values differ from their defaults.
+    pub(crate) fn given(&self) -> impl Iterator<Item = &'static str> {
+        let given = self.settings.iter().filter(|setting| setting.value != Value::default_of(setting.flag.kind));
+        given.map(|setting| setting.flag.name)
+    }
+
+    /// The name of the first flag that holds a negative number.
+    pub(crate) fn first_negative(&self) -> Option<&'static str> {
+        let negative = self.settings.iter().find(|setting| matches!(setting.value, Value::Number(..0)));
+        negative.map(|setting| setting.flag.name)
+    }
+
     /// The value of a boolean flag.
     pub(crate) fn on(&self, name: &str) -> bool {
         matches!(self.setting(name).value, Value::Bool(true))

@@ -35,15 +35,17 @@ pub(super) async fn time_to_live(call: &mut Call) -> Result<(), Exit> {
     let with_keys = call.flags.on("keys");
 
     let session = Session::open(call).await?;
-    let response = session.ask(session.client_without_timeout().lease_time_to_live(id, with_keys)).await;
+    let response = session.ask(session.client_with_given_timeout().lease_time_to_live(id, with_keys)).await;
     let response = response.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
     session.print(&Reply::TimeToLive(response, with_keys))
 }
 
 pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let response =
-        session.ask(session.client_without_timeout().leases()).await.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
+    let response = session
+        .ask(session.client_with_given_timeout().leases())
+        .await
+        .map_err(|why| Exit::new(BAD_CONNECTION, why))?;
     session.print(&Reply::Leases(response))
 }
 
@@ -71,7 +73,7 @@ pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
 
 async fn renew_once(session: &Session, id: i64) -> Result<(), Exit> {
     let response = session
-        .client_without_timeout()
+        .client_with_given_timeout()
         .lease_keep_alive_once(id)
         .await
         .map_err(|error| stream_failed(session, &error))?;

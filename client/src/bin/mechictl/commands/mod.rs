@@ -5,11 +5,12 @@
 //! 1. A variant of [`Action`], in `cli/command.rs`.
 //! 2. A `Command` with its flags and help in `cli/extensions.rs`, which `MECHICTL` in `cli/table.rs` lists.
 //! 3. A function here, and its arm in [`run`]. `compaction.rs` is a short example. Only `Session::print` follows
-//!    `--write-out`; a command that prints with `say!` must match on `session.printer.format`, a `printers::Format`,
-//!    or be listed in [`check_format`].
+//!    `--write-out`; a command that prints with `say!` must match on `session.printer.format`, a `printers::Format`.
+//!    Formats other than `simple` are refused until `ignored.rs` lists them for the command.
 //! 4. Its name in `TASKS` in `cli/usage.rs`, which groups the commands in the help.
 //! 5. An arm in `abbreviates` in `cli/find.rs`, if its name makes an older command's abbreviation ambiguous.
 //! 6. A line in `client/README.md`, one in `CHANGELOG.md`, and a test in `tests/tests/it/mechictl/`.
+//! 7. A case in `tests/tests/it/mechictl/flags/cases.rs`, with a value for each of its flags.
 
 mod alarm;
 mod auth;
@@ -47,33 +48,13 @@ mod watch_args;
 
 use crate::call::Call;
 use crate::cli::command::Action;
-use crate::exit::{BAD_FEATURE, Exit};
+use crate::exit::Exit;
+use crate::ignored;
 use mechi_client::pb::downgrade_request::DowngradeAction;
-
-/// Refuses a `--write-out` on the command line that the command would ignore. `ETCDCTL_WRITE_OUT` is only a preference.
-fn check_format(action: Action, call: &Call) -> Result<(), Exit> {
-    use Action::*;
-
-    let name = call.path.last().expect("the root is there").name;
-    let formats: &[&str] = match action {
-        History | MemberToken => &["simple", "json"],
-        Backup if name == "list" => return Ok(()),
-        AuthDisable | AuthEnable | Backup | CheckDatascale | CheckPerf | Compaction | Completion | Defrag
-        | DowngradeCancel | DowngradeEnable | DowngradeStatus | DowngradeValidate | Ls | MakeMirror | MemberShrink
-        | QuotaDelete | QuotaSet | SnapshotRestore | SnapshotSave | Ui | Version => &["simple"],
-        // These print through a `Printer`, or check the flag themselves.
-        _ => return Ok(()),
-    };
-
-    if call.program.imitates_etcdctl() || formats.contains(&call.flags.text("write-out")) {
-        return Ok(());
-    }
-    Err(Exit::new(BAD_FEATURE, format!("--write-out must be {} for this command", formats.join(" or "))))
-}
 
 /// Executes a command.
 pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
-    check_format(action, call)?;
+    ignored::check(action, call)?;
 
     match action {
         Action::Get => get::run(call).await,

@@ -13,21 +13,21 @@ use mechi_client::proto::authpb::permission::Type;
 pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
     let name = name(call, "add")?;
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().role_add(name.clone())).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().role_add(name.clone())).await?;
     session.print(&Reply::RoleAdd(name, response))
 }
 
 pub(super) async fn delete(call: &mut Call) -> Result<(), Exit> {
     let name = name(call, "delete")?;
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().role_delete(name.clone())).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().role_delete(name.clone())).await?;
     session.print(&Reply::RoleDelete(name, response))
 }
 
 pub(super) async fn get(call: &mut Call) -> Result<(), Exit> {
     let name = name(call, "get")?;
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().role_get(name.clone())).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().role_get(name.clone())).await?;
     session.print(&Reply::RoleGet(name, response))
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("role list command requires no arguments"));
     }
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().role_list()).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().role_list()).await?;
     session.print(&Reply::RoleList(response))
 }
 
@@ -58,8 +58,9 @@ pub(super) async fn grant(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let name = call.text(0)?;
-    let response =
-        session.ask_or_exit(session.client_without_timeout().role_grant_permission(name.clone(), permission)).await?;
+    let response = session
+        .ask_or_exit(session.client_with_given_timeout().role_grant_permission(name.clone(), permission))
+        .await?;
     session.print(&Reply::RoleGrant(name, response))
 }
 
@@ -76,7 +77,7 @@ pub(super) async fn revoke(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     let name = call.text(0)?;
     let response =
-        session.ask_or_exit(session.client_without_timeout().role_revoke_permission(name.clone(), keys)).await?;
+        session.ask_or_exit(session.client_with_given_timeout().role_revoke_permission(name.clone(), keys)).await?;
     session.print(&Reply::RoleRevoke(name, given_key, end, response))
 }
 

@@ -8,6 +8,7 @@ use crate::cli::flags::{Flags, Malformed};
 use crate::cli::table::{DEL, GET, HELP_FLAG, PUT};
 use crate::exit::{Exit, INVALID_INPUT, bad_args};
 use crate::go::scan::{comparison, words};
+use crate::ignored;
 use crate::limits::LINE_BYTES_MAX;
 use crate::output::say;
 use crate::printers::Reply;
@@ -27,13 +28,13 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let is_interactive = call.flags.on("interactive");
 
     let session = Session::open(call).await?;
-    let request = read_request(is_interactive)?;
-    let response = session.ask_or_exit(session.client_without_timeout().txn(Txn::from(request))).await?;
+    let request = read_request(is_interactive, call.program.imitates_etcdctl())?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().txn(Txn::from(request))).await?;
     session.print(&Reply::Txn(response))
 }
 
 /// Reads the three parts of a transaction from standard input.
-fn read_request(is_interactive: bool) -> Result<TxnRequest, Exit> {
+fn read_request(is_interactive: bool, imitates_etcdctl: bool) -> Result<TxnRequest, Exit> {
     let mut input = std::io::stdin().lock();
     let prompt = |text: &str| {
         if is_interactive {
@@ -44,9 +45,9 @@ fn read_request(is_interactive: bool) -> Result<TxnRequest, Exit> {
     prompt("compares:");
     let compare = read_part(&mut input, parse_compare)?;
     prompt("success requests (get, put, del):");
-    let success = read_part(&mut input, parse_op)?;
+    let success = read_part(&mut input, |line| parse_op(line, imitates_etcdctl))?;
     prompt("failure requests (get, put, del):");
-    let failure = read_part(&mut input, parse_op)?;
+    let failure = read_part(&mut input, |line| parse_op(line, imitates_etcdctl))?;
 
     Ok(TxnRequest { compare, success, failure })
 }
@@ -120,7 +121,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
 }
 
 /// Parses a `get`, `put` or `del` like a command line.
-fn parse_op(line: &[u8]) -> Result<RequestOp, Exit> {
+fn parse_op(line: &[u8], imitates_etcdctl: bool) -> Result<RequestOp, Exit> {
     let invalid =
         |what: &str| Exit::new(INVALID_INPUT, format!("invalid txn {what}: {}", String::from_utf8_lossy(line)));
 
@@ -134,6 +135,9 @@ fn parse_op(line: &[u8]) -> Result<RequestOp, Exit> {
     flags.parse(&rest).map_err(|Malformed(_)| invalid("request"))?;
     if flags.on(HELP_FLAG.name) {
         return Err(invalid("request"));
+    }
+    if !imitates_etcdctl {
+        ignored::check_operation(command.action.expect("the three commands are no groups"), &flags)?;
     }
 
     let request = match command.name {
@@ -172,10 +176,10 @@ mod tests {
 
     #[test]
     fn operations_are_parsed() {
-        let op = parse_op(b"put --prev-kv 'a b' -- -1").expect("well formed");
+        let op = parse_op(b"put --prev-kv 'a b' -- -1", true).expect("well formed");
         let Some(Request::RequestPut(put)) = op.request else { panic!("no put: {op:?}") };
         assert_eq!((&put.key[..], &put.value[..], put.prev_kv), (&b"a b"[..], &b"-1"[..], true));
-        let op = parse_op(b"g --prefix k").expect("well formed");
+        let op = parse_op(b"g --prefix k", true).expect("well formed");
         let Some(Request::RequestRange(get)) = op.request else { panic!("no get: {op:?}") };
         assert_eq!((&get.key[..], &get.range_end[..]), (&b"k"[..], &b"l"[..]));
         for (line, why) in [
@@ -183,7 +187,7 @@ mod tests {
             ("foo a", "invalid txn request: foo a"),
             ("get --bad a", "invalid txn request: get --bad a"),
         ] {
-            assert_eq!(parse_op(line.as_bytes()).expect_err("malformed"), Exit::new(INVALID_INPUT, why));
+            assert_eq!(parse_op(line.as_bytes(), true).expect_err("malformed"), Exit::new(INVALID_INPUT, why));
         }
     }
 }

@@ -27,7 +27,7 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
     };
 
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().user_add(name.clone(), password)).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().user_add(name.clone(), password)).await?;
     session.print(&Reply::UserAdd(name, response))
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn delete(call: &mut Call) -> Result<(), Exit> {
     expect_one_argument(call, "user delete command requires user name as its argument")?;
     let session = Session::open(call).await?;
     let name = call.text(0)?;
-    let response = session.ask_or_exit(session.client_without_timeout().user_delete(name.clone())).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().user_delete(name.clone())).await?;
     session.print(&Reply::UserDelete(name, response))
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn get(call: &mut Call) -> Result<(), Exit> {
     expect_one_argument(call, "user get command requires user name as its argument")?;
     let session = Session::open(call).await?;
     let name = call.text(0)?;
-    let client = session.client_without_timeout();
+    let client = session.client_with_given_timeout();
     let response = session.ask_or_exit(client.user_get(name.clone())).await?;
     if !call.flags.on("detail") {
         return session.print(&Reply::UserGet(name, response));
@@ -83,7 +83,7 @@ pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("user list command requires no arguments"));
     }
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().user_list()).await?;
+    let response = session.ask_or_exit(session.client_with_given_timeout().user_list()).await?;
     session.print(&Reply::UserList(response))
 }
 
@@ -92,7 +92,8 @@ pub(super) async fn passwd(call: &mut Call) -> Result<(), Exit> {
     let name = call.text(0)?;
     let password = new_password(call, &name)?;
     let session = Session::open(call).await?;
-    let response = session.ask_or_exit(session.client_without_timeout().user_change_password(name, password)).await?;
+    let response =
+        session.ask_or_exit(session.client_with_given_timeout().user_change_password(name, password)).await?;
     session.print(&Reply::UserPasswd(response))
 }
 
@@ -105,7 +106,7 @@ pub(super) async fn grant_role(call: &mut Call) -> Result<(), Exit> {
     let role = call.text(1)?;
 
     let response =
-        session.ask_or_exit(session.client_without_timeout().user_grant_role(user.clone(), role.clone())).await?;
+        session.ask_or_exit(session.client_with_given_timeout().user_grant_role(user.clone(), role.clone())).await?;
     session.print(&Reply::UserGrantRole(user, role, response))
 }
 
@@ -118,7 +119,7 @@ pub(super) async fn revoke_role(call: &mut Call) -> Result<(), Exit> {
     let role = call.text(1)?;
 
     let response =
-        session.ask_or_exit(session.client_without_timeout().user_revoke_role(user.clone(), role.clone())).await?;
+        session.ask_or_exit(session.client_with_given_timeout().user_revoke_role(user.clone(), role.clone())).await?;
     session.print(&Reply::UserRevokeRole(user, role, response))
 }
 

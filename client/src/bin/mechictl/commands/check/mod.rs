@@ -42,8 +42,9 @@ impl Size {
 
 /// Whether a prefix has keys. A check must not use such a prefix, since its cleanup deletes every key with the prefix.
 async fn has_keys(session: &Session, prefix: &[u8]) -> Result<bool, Exit> {
-    let response =
-        session.ask_or_exit(session.client_without_timeout().get_with(Get::prefix(prefix.to_vec()).limit(1))).await?;
+    let response = session
+        .ask_or_exit(session.client_with_given_timeout().get_with(Get::prefix(prefix.to_vec()).limit(1)))
+        .await?;
     Ok(!response.kvs.is_empty())
 }
 

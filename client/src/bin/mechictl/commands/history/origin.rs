@@ -31,16 +31,20 @@ pub(crate) struct Origin {
     pub(crate) is_continuous: bool,
 }
 
-/// Refuses an empty `--from`, and flags that need `--from` if it is missing. `own_flags` lists further such flags that
-/// only the calling command has.
+/// Refuses an empty `--from`, and flags that need `--from` or another kind of backup there. `own_flags` lists further
+/// flags that need `--from`, which only the calling command has.
 pub(crate) fn check_flags(call: &Call, own_flags: &[&str]) -> Result<(), Exit> {
-    let flags = &call.flags;
-    if flags.changed("from") {
-        return if flags.bytes("from").is_empty() { Err(bad_args("--from is empty")) } else { Ok(()) };
-    }
+    let (unusable, needed) = match Origin::of(call) {
+        None => ([&PASSED_FLAGS[..], &["skip-hash-check"], own_flags].concat(), "--from"),
+        Some(origin) if origin.shown.is_empty() => return Err(bad_args("--from is empty")),
+        Some(origin) if origin.is_continuous => (vec!["skip-hash-check"], "a snapshot file in --from"),
+        Some(origin) if origin.path.exists() => (PASSED_FLAGS.to_vec(), "a continuous backup in --from"),
+        // Opening the backup reports that it is missing.
+        Some(_) => return Ok(()),
+    };
 
-    match PASSED_FLAGS.iter().chain(&["skip-hash-check"]).chain(own_flags).find(|name| flags.changed(name)) {
-        Some(name) => Err(bad_args(format!("--{name} needs --from"))),
+    match unusable.iter().find(|name| call.flags.changed(name)) {
+        Some(name) => Err(bad_args(format!("--{name} needs {needed}"))),
         None => Ok(()),
     }
 }

@@ -35,6 +35,16 @@ pub(super) fn data_dir(path: &Path) -> Vec<Finding> {
     findings
 }
 
+/// Checks the folder of `--certs-dir`. A folder with nothing to check fails, since it is probably the wrong one.
+pub(super) fn certs_dir(path: &Path) -> Vec<Finding> {
+    let mut findings = certificates(path);
+    if findings.is_empty() {
+        let reason = "it has no certificate or key in a file that ends with .crt, .key or .pem";
+        findings.push(Finding::fail(&path.display().to_string(), MODE, reason, "name another --certs-dir"));
+    }
+    findings
+}
+
 /// Checks a key or certificate, or all of them in a folder.
 pub(super) fn certificates(path: &Path) -> Vec<Finding> {
     let mut files = Vec::new();

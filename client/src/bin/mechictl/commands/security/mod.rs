@@ -29,7 +29,7 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     }
     let is_json = format == "json";
 
-    let config = session::config(call).await?;
+    let config = session::config(call).await?.request_timeout(call.flags.duration("command-timeout"));
     // Creating a client checks the endpoints and reads the certificates.
     Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, etcdctl_message(&error)))?;
 
@@ -79,10 +79,11 @@ fn check_files(call: &Call) -> Vec<Finding> {
     if let Some(path) = path_flag(call, "data-dir") {
         findings.extend(files::data_dir(path));
     }
-    for flag in ["certs-dir", "key"] {
-        if let Some(path) = path_flag(call, flag) {
-            findings.extend(files::certificates(path));
-        }
+    if let Some(path) = path_flag(call, "certs-dir") {
+        findings.extend(files::certs_dir(path));
+    }
+    if let Some(path) = path_flag(call, "key") {
+        findings.extend(files::certificates(path));
     }
     findings
 }

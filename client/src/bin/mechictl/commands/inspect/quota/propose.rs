@@ -9,7 +9,7 @@
 //! for deletions. With the default compaction interval, that is less than three extra shares, so a single such flood
 //! also leaves a third of the free space.
 
-use super::super::{du, wants_json, why_unanswered};
+use super::super::{du, why_unanswered};
 use super::{command, existing, pattern, replace};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
@@ -61,9 +61,6 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     let prefix = normalize_prefix(call.flags.bytes("etcd-prefix"));
 
     let client = Session::open(call).await?.client;
-    if wants_json(call)? {
-        return Err(bad_args("quota propose prints commands; `quota list` has JSON"));
-    }
     let old_rules = existing(&client).await?;
     let usage = measure(&client, &prefix).await.map_err(|why| Exit::new(ERROR, why))?;
 
