@@ -75,11 +75,12 @@ fn is_lone_successor(state: &State) -> bool {
 }
 
 impl Bootstrap {
-    /// At the first start of a restored member, waits for an answer of each member that is to join it.
+    /// At the first start of a restored member, waits for an answer of each member that is to join it, and then until
+    /// its cluster has displaced the predecessor.
     ///
     /// # Errors
     ///
-    /// One of them was restored separately.
+    /// One of them was restored separately, or the predecessor may serve at addresses that this cluster does not use.
     pub(super) async fn await_joiners(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Result<()> {
         let mut silent = claims::missing_from_restore(config, self.identity.member_id, state);
         let mut warned_at = Instant::now();
@@ -93,7 +94,7 @@ impl Bootstrap {
             let is_settled = |reply: &&Reply| !matches!(reply.found, Found::Failed(_)) || reply.is_assumed_lost(config);
             silent.retain(|member| !replies.iter().filter(is_settled).any(|reply| reply.name == member.name));
             if silent.is_empty() {
-                return Ok(());
+                return self.await_displacement(config, tls, state).await;
             }
 
             if warned_at.elapsed() >= WARNING_INTERVAL {
@@ -110,10 +111,57 @@ impl Bootstrap {
         }
     }
 
+    /// At the first start of a cluster that was restored at its predecessor's addresses, waits until the old members
+    /// that may run are no majority.
+    ///
+    /// Listing an old address does not stop the old member there. If that machine was not restored, its member may be
+    /// part of the old quorum, while this cluster has a quorum without it.
+    async fn await_displacement(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Result<()> {
+        let taken = self.taken_urls(config, state);
+        let is_displaced = |old: &&Predecessor| state.is_unproven() && old.is_imported && had_any_url(old, &taken);
+        let Some(old) = state.predecessors.last().filter(is_displaced) else { return Ok(()) };
+        let own_urls = self.own_urls(config, state);
+
+        let mut warned_at = Instant::now();
+        loop {
+            let mut replies = peer_probe::survey(members_with_free_urls(old, &own_urls), config, tls).await;
+            for reply in &replies {
+                self.refuse_sibling(config, state, reply)?;
+            }
+            let mut infos = replies.iter().filter_map(Reply::info);
+            let has_begun = infos.any(|info| info.cluster_id == self.identity.cluster_id && !info.is_unproven);
+
+            replies.retain(|reply| !reply.is_assumed_lost(config));
+            let census = self.census_of(config, old, replies.iter());
+            if has_begun || !is_majority(old, |id| census.may_run(id)) {
+                return Ok(());
+            }
+            // No member of this cluster will ever answer at the other addresses.
+            self.refuse_serving(config, old, replies.iter().filter(|reply| !taken.contains(&reply.url)))?;
+
+            if warned_at.elapsed() >= WARNING_INTERVAL {
+                warned_at = Instant::now();
+                let may_run = || census.running.values().chain(census.unknown.values()).copied();
+                let waits_for = format!(
+                    "more restored members at the addresses of the old cluster, which may still serve there. Only if \
+                     you know that these are stopped, start with {}",
+                    peer_probe::override_flag(config, may_run())
+                );
+                tracing::warn!(waits_for, replies = peer_probe::describe(may_run()), "clients are not served yet");
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The peer URLs of all members of this cluster.
+    fn taken_urls(&self, config: &Config, state: &State) -> Vec<Url> {
+        let others = state.members.values().filter(|member| member.id != self.identity.member_id);
+        others.flat_map(listed_urls).chain(self.own_urls(config, state)).collect()
+    }
+
     /// Probes the addresses of the predecessors' members, except the addresses that this cluster now uses itself.
     pub(super) async fn survey_predecessors(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Vec<Reply> {
-        let others = state.members.values().filter(|member| member.id != self.identity.member_id);
-        let taken: Vec<Url> = others.flat_map(listed_urls).chain(self.own_urls(config, state)).collect();
+        let taken = self.taken_urls(config, state);
 
         let mut targets = Vec::new();
         for old in &state.predecessors {
@@ -244,9 +292,9 @@ impl Bootstrap {
         &self,
         config: &Config,
         old: &Predecessor,
-        replies: impl Iterator<Item = &'a Reply>,
+        replies: impl Iterator<Item = &'a Reply> + Clone,
     ) -> Result<()> {
-        let mut census = Census::of(replies, |reply| self.is_of_predecessor(old, reply));
+        let mut census = self.census_of(config, old, replies);
 
         if !old.is_imported {
             // Ignore the members that do not respond: the recovery has already checked them before it created this
@@ -284,6 +332,24 @@ impl Bootstrap {
             );
         }
         Ok(())
+    }
+
+    /// Sorts the replies from the addresses of the predecessor `old`.
+    fn census_of<'a>(
+        &self,
+        config: &Config,
+        old: &Predecessor,
+        replies: impl Iterator<Item = &'a Reply> + Clone,
+    ) -> Census<'a> {
+        let mut census = Census::of(replies.clone(), |reply| self.is_of_predecessor(old, reply));
+
+        // A member without data may only lack its volume. With `--auto-join`, it is meant to join this cluster instead.
+        for reply in replies {
+            if matches!(reply.found, Found::Blank) && !config.auto_join {
+                census.unknown.insert(reply.id, reply);
+            }
+        }
+        census
     }
 
     /// Whether the process that gave `reply` is a member of the predecessor `old`.

@@ -2,15 +2,15 @@
 //!
 //! If the old cluster still served after a recovery, clients would write to two diverging histories. So the old members
 //! are probed. The recovery proceeds only if those that answer and this member together do not form a quorum, and if
-//! `--assume-lost` names all that do not answer. This member's list of voters may be outdated, so even one of those
-//! could be a quorum by now.
+//! `--assume-lost` names all that do not answer themselves. This member's list of voters may be outdated, so even one
+//! of those could be a quorum by now.
 
 use super::Stopped;
 use crate::config::Config;
 use crate::member::bootstrap::moved::{self, Addresses};
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::{Bootstrap, advice};
-use crate::member::peer_probe::{self, Census, Reply};
+use crate::member::peer_probe::{self, Census, Found, Reply};
 use crate::tls::Tls;
 use anyhow::{Result, bail, ensure};
 use mechi_core::types::MemberId;
@@ -34,6 +34,12 @@ impl Stopped {
         let mut census = Census::of(&replies, |reply| {
             reply.info().is_some_and(|info| info.may_be_of(cluster) && !state.was_founded_apart(info.founding))
         });
+        // Another process at a member's URL says nothing about that member, whose volume may only be unmounted.
+        for reply in &replies {
+            if !matches!(reply.found, Found::Failed(_)) && !census.running.contains_key(&reply.id) {
+                census.unknown.insert(reply.id, reply);
+            }
+        }
         census.unknown.retain(|_, reply| !reply.is_assumed_lost(config));
 
         let is_removed = state.has_left(MemberId(self.identity.member_id)) || Note::Removed.is_in(&config.data_dir)?;
