@@ -18,6 +18,8 @@ pub type Keys = BTreeSet<String>;
 pub struct Judge {
     /// The clients that write all the time.
     pub(super) load: Option<Load>,
+    /// Whether a cluster must not accept any write after its successor has.
+    is_strict: bool,
     rounds: u64,
     /// The keys that each cluster must have, by its id.
     owed: BTreeMap<u64, Keys>,
@@ -35,6 +37,16 @@ pub struct Judge {
 }
 
 impl Judge {
+    /// A judge for sequences without overrides, in which no old cluster may serve until it is fenced.
+    pub(super) fn strict() -> Self {
+        Self { is_strict: true, ..Self::default() }
+    }
+
+    /// Whether a second cluster has accepted writes.
+    pub(super) fn has_seen_successor(&self) -> bool {
+        self.owed.len() > 1
+    }
+
     /// All keys that the cluster which served last has acknowledged or taken over.
     pub fn acknowledged(&self) -> Keys {
         let written = self.load.iter().flat_map(|load| load.keys(self.newest));
@@ -95,8 +107,8 @@ impl Judge {
         }
     }
 
-    /// Writes a key through each running member, then reads all keys through each. Returns the members that have accepted
-    /// the write, by their clusters.
+    /// Writes a key through each running member, then reads all keys through each. Returns the members that have
+    /// accepted the write, by their clusters.
     fn round(&mut self, site: &Site) -> Result<BTreeMap<u64, Vec<usize>>> {
         self.rounds += 1;
         let key = |n: usize| format!("{}/{n}", self.rounds);
@@ -108,6 +120,8 @@ impl Judge {
         let mut clusters = BTreeMap::<u64, Vec<usize>>::new();
         put.iter().for_each(|(n, (cluster, _))| clusters.entry(*cluster).or_default().push(*n));
         for (cluster, machines) in &clusters {
+            let is_replaced = *cluster != self.newest && self.owed.contains_key(cluster);
+            ensure!(!(self.is_strict && is_replaced), "O1: two clusters have accepted writes; now {clusters:x?}");
             if !self.owed.contains_key(cluster) {
                 let announced = machines.iter().find_map(|n| self.announced.get(n));
                 let Some(keys) = announced.cloned().or_else(|| self.owed.is_empty().then(Keys::new)) else {

@@ -23,7 +23,8 @@
 //!
 //! In reading order: [`Plan`], [`site`] and `conditions`, `life` and `load` (the cluster's past and its clients),
 //! [`judge`] and `audit`, `operator` and `habits` (common steps), [`manual`], `members` and `clusters` (procedures with
-//! slips), `takeover`, `past`, `history` and `rehearsal` (from a running etcd to Mechi), [`mutants`].
+//! slips), [`outage`] (firewalls, unmounted volumes and unequal disks), `takeover`, `past`, `history` and `rehearsal`
+//! (from a running etcd to Mechi), [`mutants`].
 
 mod audit;
 mod clusters;
@@ -37,6 +38,7 @@ pub mod manual;
 mod members;
 pub mod mutants;
 mod operator;
+pub mod outage;
 mod past;
 mod rehearsal;
 pub mod site;
@@ -75,6 +77,8 @@ pub enum Procedure {
     Restart,
     /// Mechi replaces etcd on each machine; it is a whole sequence, with slips of its own.
     TakeOver,
+    /// The operator meets an outage, and overrides no refusal; it is a whole sequence.
+    Outage(outage::Outage),
     /// A cluster of 0.2.0 is upgraded and downgraded; only at the beginning of a sequence with backups.
     Upgrade,
     /// The script of this name in [`manual::SCRIPTS`]; it has no slip.
@@ -163,6 +167,9 @@ impl Plan {
         if self.steps[0].0 == Procedure::TakeOver {
             let run = if self.conditions.has_small_disks { rehearsal::run } else { takeover::run };
             return run(self, program);
+        }
+        if let Procedure::Outage(outage) = self.steps[0].0 {
+            return outage::run(self, outage, program);
         }
         let mut operator = Operator::new(self, program)?;
         let ran = operator.follow(self).and_then(|()| operator.judge.finish());

@@ -68,7 +68,7 @@ impl Operator {
                 Procedure::Import => self.import(slip),
                 Procedure::Upgrade => self.upgrade_release(),
                 Procedure::Manual(name) => self.follow_manual(name),
-                Procedure::TakeOver => unreachable!("it is a sequence of its own"),
+                Procedure::TakeOver | Procedure::Outage(_) => unreachable!("it is a sequence of its own"),
             }?;
         }
         self.tidy()?;

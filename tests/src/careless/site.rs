@@ -65,6 +65,8 @@ pub struct Site {
     pub(super) disks: Option<SmallDisk>,
     /// Draws the limits of each start; without it, they are the defaults.
     pub(super) limits: Option<Rng>,
+    /// Further variables of the operator's commands.
+    pub(super) command_env: Vec<(String, String)>,
     /// Ports that machines have left; no other test may get them.
     left: Vec<Port>,
     pub(super) left_links: Vec<Proxy>,
@@ -95,8 +97,9 @@ impl Site {
         };
         let machines = (0..count).map(machine).collect::<Result<_>>()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let (disks, limits, left, left_links, steps) = Default::default();
-        Ok(Self { machines, program: program.to_owned(), disks, limits, left, left_links, steps, runtime, home })
+        let (disks, limits, command_env, left, left_links, steps) = Default::default();
+        let program = program.to_owned();
+        Ok(Self { machines, program, disks, limits, command_env, left, left_links, steps, runtime, home })
     }
 
     /// Prepares `count` machines with TLS on all URLs. The operator makes their certificates.
@@ -373,7 +376,7 @@ impl Site {
     /// Runs a program where it sees the machines' disks.
     pub(super) fn output(&self, program: &Path, arguments: &[String]) -> Ran {
         let enter = self.disks.iter().flat_map(SmallDisk::enter);
-        command::output(Command::new("env").args(enter).arg(program).args(arguments))
+        command::output(Command::new("env").envs(self.command_env.clone()).args(enter).arg(program).args(arguments))
     }
 
     pub(super) fn note_run(&self, command: &str, ran: &Ran) {

@@ -1,8 +1,10 @@
 //! The campaign of the careless operator. `MECHI_TEST_SEED` repeats one sequence.
 
+use mechi_harness::cluster::firewall::Policy;
 use mechi_harness::{oracle, size};
 use mechi_tests::careless::manual::SCRIPTS;
-use mechi_tests::careless::{Plan, run_all};
+use mechi_tests::careless::outage::{Outage, Remedy};
+use mechi_tests::careless::{Plan, Procedure, run_all};
 
 #[test]
 fn no_sequence_of_slips_splits_a_cluster_or_loses_a_write_or_the_quorum() {
@@ -40,6 +42,45 @@ mod every_procedure_of_the_manual_keeps_all_guarantees_on_a_cluster_that_was_liv
 }
 
 #[test]
+fn no_sequence_of_slips_in_an_outage_gives_two_clusters_or_an_empty_one() {
+    have_no_violation(size::seeds(4, 40).map(Plan::draw_outage).collect());
+}
+
+#[test]
+fn no_known_outage_gives_two_clusters_or_an_empty_one() {
+    use Remedy::{Force, Recover, Restore, RestoreEach, Wait};
+    let rejected = Outage {
+        near: 1,
+        firewall: Some(Policy::Reject),
+        is_firewall_late: false,
+        is_far_down: false,
+        unmounted: 0,
+        has_unequal_disks: false,
+        remedy: Wait,
+    };
+    let dropped = Outage { firewall: Some(Policy::Drop), ..rejected };
+    let outages = [
+        // Members start without their volumes, while the rest of the data is down or only in the backups.
+        Outage { unmounted: 2, ..dropped },
+        Outage { unmounted: 3, firewall: None, ..rejected },
+        // The old cluster serves behind the firewall.
+        Outage { remedy: Recover, ..rejected },
+        Outage { remedy: RestoreEach, near: 2, ..rejected },
+        Outage { remedy: Restore { has_new_machine: true, lists_far: true }, ..dropped },
+        // The far members answer, but their data comes back only behind the firewall.
+        Outage { remedy: Force, unmounted: 2, is_firewall_late: true, ..dropped },
+        Outage {
+            remedy: Restore { has_new_machine: false, lists_far: false },
+            unmounted: 2,
+            is_firewall_late: true,
+            ..rejected
+        },
+        Outage { has_unequal_disks: true, ..rejected },
+    ];
+    have_no_violation((0..).zip(outages).map(|(seed, outage)| Plan::of_outage(seed, 3, false, outage)).collect());
+}
+
+#[test]
 fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
     have_no_violation(size::seeds(2, 10).map(Plan::draw_takeover).collect());
 }
@@ -53,7 +94,9 @@ fn a_takeover_on_tight_disks_harms_no_etcd_and_starts_if_its_rehearsal_has_passe
 
 fn have_no_violation(plans: Vec<Plan>) {
     let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
-    run_all(plans.into_iter(), &oracle::mechi(), 2, |plan, outcome| {
+    // An outage is short, and its members mostly wait.
+    let (at_once, writes_min) = if matches!(plans[0].steps[0].0, Procedure::Outage(_)) { (4, 5) } else { (2, 10) };
+    run_all(plans.into_iter(), &oracle::mechi(), at_once, |plan, outcome| {
         match outcome {
             Ok(acknowledged) => {
                 println!("seed {}: passed", plan.seed);
@@ -67,7 +110,7 @@ fn have_no_violation(plans: Vec<Plan>) {
         true
     });
     assert!(violations.is_empty(), "{}", violations.join("\n"));
-    assert!(writes > 10 * count, "only {writes} writes were acknowledged");
+    assert!(writes > writes_min * count, "only {writes} writes were acknowledged");
 }
 
 mod long {

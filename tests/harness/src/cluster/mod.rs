@@ -5,10 +5,11 @@
 //! it beside the member's logs.
 //!
 //! In reading order: [`Setup`] and [`Cluster`] here, `ask` (the leader, serving members, equality of data), [`proxy`]
-//! and [`dialler`] (the network between members), [`shim`] (slow and failing fsyncs, wrong clocks).
+//! and [`dialler`] (the network between members), [`shim`] (slow and failing fsyncs, wrong clocks), [`firewall`].
 
 mod ask;
 pub mod dialler;
+pub mod firewall;
 pub mod proxy;
 mod replace;
 pub mod shim;

@@ -1,14 +1,18 @@
-/* Wraps some functions of the C library in a member's process: slow and failing fsyncs, a wrong wall clock, and
- * unreadable pages. The test writes its orders into a file that is mapped here; shim.rs has the same layout. */
+/* Wraps some functions of the C library in a member's process: slow and failing fsyncs, a wrong wall clock, a firewall,
+ * and unreadable pages. The test writes its orders into a file that is mapped here; shim.rs has the same layout. */
 #define _GNU_SOURCE
 #undef _FORTIFY_SOURCE /* It defines read as an inline function. */
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
+#include <netinet/in.h>
 #include <stdatomic.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
@@ -95,6 +99,23 @@ ssize_t pread64(int file, void *to, size_t count, off64_t offset) {
 ssize_t read(int file, void *to, size_t count) {
     ssize_t allowed = readable(file, -1, count);
     return allowed < 0 ? -1 : syscall(SYS_read, file, to, allowed);
+}
+
+/* Dials another port if the link MECHI_TEST_FIREWALL-PORT names one. The file MECHI_TEST_FIREWALL then records that a
+ * connection was blocked. */
+int connect(int socket, __CONST_SOCKADDR_ARG to, socklen_t length) {
+    const char *zone = getenv("MECHI_TEST_FIREWALL");
+    const struct sockaddr *any = to.__sockaddr__;
+    if (!zone || any->sa_family != AF_INET) return (int)syscall(SYS_connect, socket, any, length);
+
+    struct sockaddr_in address = *to.__sockaddr_in__;
+    char rule[PATH_MAX], instead[8] = {};
+    snprintf(rule, sizeof rule, "%s-%d", zone, ntohs(address.sin_port));
+    if (readlink(rule, instead, sizeof instead - 1) > 0) {
+        address.sin_port = htons((uint16_t)atoi(instead));
+        close(open(zone, O_WRONLY | O_CREAT | O_CLOEXEC, 0600));
+    }
+    return (int)syscall(SYS_connect, socket, &address, sizeof address);
 }
 
 /* Changes a time of the wall clock as ordered. */

@@ -1,5 +1,5 @@
 //! The shim: a preloaded library that intercepts a member's calls to the C library. It injects slow or failing fsyncs,
-//! a wrong wall clock, and bad sectors.
+//! a wrong wall clock, and bad sectors. It also applies the rules of a [firewall](super::firewall).
 //!
 //! It is one C file, compiled at the start of a run with the compiler that Rust links with. It maps a *control file*,
 //! into which the test writes *orders*: the faults to inject. It has no effect on programs that do not call the C
