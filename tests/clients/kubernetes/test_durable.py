@@ -152,8 +152,9 @@ def test_the_data_dir_of_0_2_0_opens_with_its_hash_kubeconfig_and_uids(tmp_path)
         assert up.stop() == 0, up.logged()
 
 
-def test_the_data_dir_of_0_3_0_opens_with_its_kubeconfig_and_uids(tmp_path):
-    archive = TOP / "tests/data/released-69c1b31d.tar.xz"
+@pytest.mark.parametrize("release", ["69c1b31d", "9e4e45b3"])
+def test_the_data_dir_of_a_later_release_opens_with_its_kubeconfig_and_uids(tmp_path, release):
+    archive = TOP / f"tests/data/released-{release}.tar.xz"
     subprocess.run(["tar", "-xf", archive, "plane", "plane.uids"], cwd=tmp_path, check=True)
     data = tmp_path / "plane"
     address = f"127.0.0.1:{reserve_port()}"
