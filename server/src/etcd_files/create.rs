@@ -63,7 +63,7 @@ impl Place {
         let unfinished = Path::new(&wal_pair::real_path(&self.data_dir)).join(folder::UNFINISHED);
         let is_from_unfinished_import = match wal_pair::Tie::read(&wal, "") {
             Ok(Some(tie)) => Path::new(&tie.other) == unfinished,
-            Ok(None) => folder::is_there(&unfinished)? && !wal_tag::is_in(&wal, "")?,
+            Ok(None) => folder::is_there(&unfinished)?,
             Err(_) => false,
         };
         if !is_from_unfinished_import {
@@ -185,7 +185,8 @@ pub fn begin(
 ) -> Result<()> {
     // If an interrupted attempt has left a WAL, that WAL begins at the snapshot and must be opened from there.
     let existing_base = if wal_pair::has_log(disk, WAL_DIR)? { base } else { None };
-    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), existing_base)?;
+    let options = WalOptions { new_tag: Some(wal_tag::random()), ..WalOptions::default() };
+    let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, options, existing_base)?;
 
     // A new log begins with a record of its base snapshot.
     let mut records = Vec::from_iter(base.map(|(index, term)| Record::Snapshot { index, term }));

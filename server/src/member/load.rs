@@ -97,6 +97,7 @@ pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
             segment_bytes: segment_bytes.min(segment_mib_max << 20),
             reserve_segments: WAL_RESERVE_SEGMENTS,
             memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_MEMORY_BYTES_MAX as u64),
+            new_tag: Some(recovery::wal_tag::random()),
         },
         resident_bytes: config.memory_limit / RESIDENT_MEMORY_SHARE,
         memory_bytes: memory::total(),

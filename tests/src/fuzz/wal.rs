@@ -21,7 +21,7 @@ const TRUNCATED: u8 = 4;
 
 pub(super) const DIR: &str = "wal";
 pub(super) const OPTIONS: WalOptions =
-    WalOptions { segment_bytes: 8 << 10, reserve_segments: 1, memory_bytes: u64::MAX };
+    WalOptions { segment_bytes: 8 << 10, reserve_segments: 1, memory_bytes: u64::MAX, new_tag: None };
 
 /// An entry of the corpus's logs: its data tells its index and term.
 pub(super) fn entry(index: Index, term: Term, bytes: usize) -> Entry {

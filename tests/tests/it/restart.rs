@@ -224,6 +224,7 @@ fn trickle(endpoint: String) -> (Arc<AtomicBool>, JoinHandle<u64>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_stays_bounded_under_load() {
     let server = Server::mechi(&[]).started();
+    let first_segment = Kept::look(&server).oldest;
     let (stop, putting) = trickle(server.endpoint());
     let mut client = server.client().await;
     for step in 1..=STEPS {
@@ -242,7 +243,7 @@ async fn the_log_stays_bounded_under_load() {
     stop.store(true, Ordering::Relaxed);
     println!("log: {} puts beside", putting.await.expect("no panic"));
     let kept = Kept::look(&server);
-    assert_ne!(kept.oldest.as_deref(), Some("0000000000000001.wal"), "the oldest segment is still there: {kept:?}");
+    assert_ne!(kept.oldest, first_segment, "the oldest segment is still there: {kept:?}");
     let snap = files::named(&member(&server).join("snap"), "");
     assert!(snap.len() >= 2, "manifest and chunk: {snap:?}, {kept:?}");
 

@@ -19,6 +19,7 @@
 
 // The bytes on disk.
 mod position;
+pub mod tag;
 pub mod record;
 mod segment;
 mod vouched_file;
@@ -74,6 +75,8 @@ pub struct WalOptions {
     pub reserve_segments: usize,
     /// About how many bytes of durable entries stay in memory after an open. The others are [`Recovered::unread`].
     pub memory_bytes: u64,
+    /// The tag that the WAL takes if it has none yet.
+    pub new_tag: Option<tag::Tag>,
 }
 
 impl Default for WalOptions {
@@ -82,6 +85,7 @@ impl Default for WalOptions {
             segment_bytes: limits::WAL_SEGMENT_BYTES,
             reserve_segments: limits::WAL_RESERVE_SEGMENTS,
             memory_bytes: u64::MAX,
+            new_tag: None,
         }
     }
 }

@@ -14,7 +14,7 @@ use super::recover::{Log, OPEN_END, Segment};
 use super::scanned::Scanned;
 use super::segment::{self, Header};
 use super::vouched_file::VouchedFile;
-use super::{Error, Wal, WalOptions, files};
+use super::{Error, Wal, WalOptions, files, tag};
 use crate::disk::{self, Disk, File as _, own_files};
 use crate::outcome::Fatal;
 use crate::types::entry::{Entry, HardState};
@@ -120,7 +120,7 @@ impl<D: Disk> Wal<D> {
     /// Does the second half of [`Wal::open`]: begins the segment of this process.
     pub fn open_found(disk: D, mut found: Found) -> Result<Self, Fatal> {
         disk::ensure_dir(&disk, &found.dir).map_err(disk::fatal("create WAL"))?;
-        let id = found.segments.last().map_or(0, |newest| newest.id) + 1;
+        let id = tag::next_segment(found.segments.last().map_or(0, |newest| newest.id), found.options.new_tag);
         let (first, file) = found.create_first_segment(&disk, id)?;
         let Found { dir, options, snapshot, spares, segments, log, terms } = found;
 

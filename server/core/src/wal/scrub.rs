@@ -229,7 +229,8 @@ mod tests {
     use crate::types::entry::HardState;
     use crate::wal::WalOptions;
 
-    const OPTIONS: WalOptions = WalOptions { segment_bytes: 8192, reserve_segments: 1, memory_bytes: u64::MAX };
+    const OPTIONS: WalOptions =
+        WalOptions { segment_bytes: 8192, reserve_segments: 1, memory_bytes: u64::MAX, new_tag: None };
     const HARD_STATE: HardState = HardState { term: 1, vote: 7, commit: 9 };
 
     fn entry(index: Index) -> Entry {

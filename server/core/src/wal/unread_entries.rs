@@ -152,7 +152,7 @@ mod tests {
     use crate::types::entry::EntryKind;
 
     fn options(memory_bytes: u64) -> WalOptions {
-        WalOptions { segment_bytes: 4096, reserve_segments: 0, memory_bytes }
+        WalOptions { segment_bytes: 4096, reserve_segments: 0, memory_bytes, new_tag: None }
     }
 
     fn entry(index: Index, term: Term) -> Entry {

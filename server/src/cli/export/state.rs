@@ -14,7 +14,7 @@ use crate::storage::recovery::salvage::DatabaseFiles;
 use crate::storage::recovery::wal_pair::{self, Tie};
 use crate::storage::recovery::wal_tag;
 use crate::storage::store::SledStore;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use mechi_core::apply::state::State;
 use mechi_core::disk::{Disk, sectors};
 use mechi_core::outcome::Fatal;
@@ -239,11 +239,12 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
 
-    ensure!(
-        !wal_tag::differ(disk, "", WAL).context(UNREADABLE_ADVICE)?,
-        "the WAL in {wal_dir} is not that of data directory {data_dir}, but of another member or cluster, or from \
-         before a repair of this member"
-    );
+    if let Some(segment) = wal_tag::foreign_segment(disk, "", WAL).context(UNREADABLE_ADVICE)? {
+        bail!(
+            "{wal_dir}/{segment} is not of the WAL of data directory {data_dir}, but of another member or cluster, or \
+             from before a repair of this member"
+        );
+    }
 
     if arguments.wal_dir.is_some() {
         let data_tie = Tie::read(disk, "")?;

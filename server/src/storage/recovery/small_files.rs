@@ -72,11 +72,9 @@ impl SmallFile {
 pub(super) fn files(disk: &RealDisk, settings: &Settings, identity: &Identity, state: &State) -> Vec<SmallFile> {
     let mut files = vec![SmallFile { path: identity::PATH.to_owned(), contents: identity.encodings() }];
 
-    for dir in [MEMBER_DIR, WAL_DIR] {
-        for name in [wal_pair::FILE, wal_tag::FILE] {
-            if let Some(file) = SmallFile::remember(disk, &join(dir, name)) {
-                files.push(file);
-            }
+    for (dir, name) in [(MEMBER_DIR, wal_pair::FILE), (MEMBER_DIR, wal_tag::FILE), (WAL_DIR, wal_pair::FILE)] {
+        if let Some(file) = SmallFile::remember(disk, &join(dir, name)) {
+            files.push(file);
         }
     }
 

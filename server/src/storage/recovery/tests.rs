@@ -28,7 +28,12 @@ fn settings(dir: &Path, machine_boot: &str) -> Settings {
         identity: Identity { cluster_id: 1, member_id: 2, token: "t".into(), voters: vec![2] },
         founders: Vec::new(),
         // Sealed segments are read again from the disk when their entries are applied.
-        wal: WalOptions { segment_bytes: 64 << 10, reserve_segments: 1, memory_bytes: 0 },
+        wal: WalOptions {
+            segment_bytes: 64 << 10,
+            reserve_segments: 1,
+            memory_bytes: 0,
+            new_tag: Some(wal_tag::random()),
+        },
         resident_bytes: 1 << 20,
         memory_bytes: u64::MAX,
         machine_boot: machine_boot.into(),
@@ -389,7 +394,7 @@ fn a_failed_search_for_databases_is_an_error() {
 
 #[test]
 fn an_unreachable_tag_is_not_taken_for_a_missing_one() {
-    assert_start_needs(&["member/member-tag", "member/wal/member-tag"]);
+    assert_start_needs(&["member/member-tag"]);
 }
 
 #[test]

@@ -106,7 +106,7 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     if !Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &folders.data) {
         return folders.refuse_mismatch(data_tie, wal_tie);
     }
-    folders.check_tags()
+    folders.check_tag()
 }
 
 /// The two folders that the flags name.
@@ -191,27 +191,25 @@ impl Folders<'_> {
         )
     }
 
-    fn check_tags(&self) -> Result<()> {
-        let tags_differ = wal_tag::differ(self.disk, MEMBER_DIR, WAL_DIR)
+    fn check_tag(&self) -> Result<()> {
+        let foreign = wal_tag::foreign_segment(self.disk, MEMBER_DIR, WAL_DIR)
             .map_err(|error| refusal::unreadable(error, Some(self.member)))?;
-        if !tags_differ {
-            return Ok(());
-        }
+        let Some(segment) = foreign else { return Ok(()) };
 
         let Self { data, wal, .. } = self;
         let what = format!(
-            "the WAL in {wal} is not that of data directory {data}, but of another member or cluster, or from before \
-             a repair of this member: put this member's newest WAL back and start again"
+            "{wal}/{segment} is not of the WAL of data directory {data}, but of another member or cluster, or from \
+             before a repair of this member: move it away, put this member's newest WAL back, and start again"
         );
         Err(refusal::doubtful(what, Some(self.member)))
     }
 }
 
-/// Ties an open WAL to its data directory: by the files `pair` if they are needed, and by the tags.
+/// Ties an open WAL to its data directory: by the files `pair` if they are needed, and by the WAL's tag.
 pub fn tie(disk: &RealDisk, is_first_start: bool) -> Result<()> {
     write_pair(disk, is_first_start)?;
-    match wal_tag::write(disk, is_first_start) {
-        // A member must be able to start on a full disk, so leave the tags to the next start.
+    match wal_tag::write(disk) {
+        // A member must be able to start on a full disk, so leave the tag to the next start.
         Err(error) if disk::is_full(&error) && !is_first_start => Ok(()),
         written => written.context("tie the WAL to its data directory"),
     }

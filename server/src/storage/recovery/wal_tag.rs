@@ -1,64 +1,65 @@
-//! Distinguishes a member's own WAL from the WAL of any other member, wherever it is stored.
+//! The file `member-tag`, in which a member notes the [`Tag`] of its WAL, so that it never starts with another one.
 //!
-//! Ids cannot do that: two clusters with equal flags have equal ids, and the WAL does not name its member. So `member/`
-//! and the WAL's folder each contain a file with the same random tag, and a start is refused if both tags are intact
-//! and differ.
-//!
-//! A missing or damaged tag is simply written again, because the WAL of an earlier release has no tag. The start still
-//! compares the WAL with all other files.
+//! A missing or damaged file is written again from the WAL. The start still compares the WAL with all other files.
 
-use super::unique_id::unique_name;
 use crate::storage::disk::{RealDisk, unless_lost};
 use crate::storage::layout::{MEMBER_DIR, WAL_DIR};
 use mechi_core::disk::{self, Disk, File, join};
-use mechi_core::wal::inspect::VOUCHED;
+use mechi_core::wal::inspect::{self, VOUCHED};
+use mechi_core::wal::tag::{self, Tag};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 
-/// The file's name in both folders: the tag, then the CRC-32C over it.
+/// The file's name in `member/`: the tag in decimal digits, then the CRC-32C over them.
 pub const FILE: &str = "member-tag";
 
-/// Whether the folders `member` and `wal` belong to different members. Fails if a tag is inaccessible.
-pub fn differ(disk: &impl Disk, member: &str, wal: &str) -> io::Result<bool> {
-    match (read(disk, member)?, read(disk, wal)?) {
-        (Some(member_tag), Some(wal_tag)) => Ok(member_tag != wal_tag),
-        _ => Ok(false),
-    }
+/// A tag for a new WAL.
+pub fn random() -> Tag {
+    Tag::new(RandomState::new().hash_one(()) as u32)
 }
 
-/// Whether `dir` contains an intact tag. Fails if the tag is inaccessible.
+/// The name of a segment in the folder `wal` that does not belong to the folder `member`, if there is one.
+pub fn foreign_segment(disk: &impl Disk, member: &str, wal: &str) -> io::Result<Option<String>> {
+    // Version 0.4.0 wrote a name that is no number, and tagged no segment.
+    let own = read(disk, member)?.and_then(|text| text.parse().ok()).map(Tag);
+    Ok(tag::find_foreign(&inspect::segments(disk, wal)?, own).map(inspect::name))
+}
+
+/// Whether `dir` contains an intact file. Fails if the file is inaccessible.
 ///
-/// A tag is written only after the WAL's file `vouched` is durable, so it proves that `vouched` has existed.
+/// It is written only after the WAL's file `vouched` is durable, so it proves that `vouched` has existed.
 pub fn is_in(disk: &impl Disk, dir: &str) -> io::Result<bool> {
     Ok(read(disk, dir)?.is_some())
 }
 
-/// Writes the same tag to the member's folder and the WAL's folder. An existing tag is reused, unless the WAL `is_new`.
-pub(super) fn write(disk: &RealDisk, is_new: bool) -> io::Result<()> {
-    let stored = read(disk, MEMBER_DIR)?.or(read(disk, WAL_DIR)?);
-    let tag = match stored {
-        Some(tag) if !is_new => tag,
-        _ => unique_name().into_bytes(),
-    };
-    let bytes = [&tag[..], &crc32c::crc32c(&tag).to_le_bytes()].concat();
+/// Notes the tag of the WAL, which is open.
+pub(super) fn write(disk: &RealDisk) -> io::Result<()> {
+    let newest = inspect::segments(disk, WAL_DIR)?.pop();
+    let Tag(tag) = newest.and_then(Tag::of_segment).expect("opening a WAL tags it");
+    let text = tag.to_string();
 
-    // A later start concludes from a tag that the file `vouched` must exist, so make `vouched` durable first.
-    disk.open(&join(WAL_DIR, VOUCHED))?.sync()?;
-    for dir in [WAL_DIR, MEMBER_DIR] {
-        if read(disk, dir)?.as_ref() != Some(&tag) {
-            disk::write_atomic(disk, &join(dir, FILE), &bytes)?;
-        }
+    // Version 0.4.0 keeps a copy of the file beside the WAL. After a downgrade, it would refuse one that differs.
+    if read(disk, WAL_DIR)?.is_some() {
+        disk::remove(disk, &join(WAL_DIR, FILE))?;
+        disk.sync_dir(WAL_DIR)?;
+    }
+
+    if read(disk, MEMBER_DIR)?.as_ref() != Some(&text) {
+        disk.open(&join(WAL_DIR, VOUCHED))?.sync()?;
+        let bytes = [text.as_bytes(), &crc32c::crc32c(text.as_bytes()).to_le_bytes()].concat();
+        disk::write_atomic(disk, &join(MEMBER_DIR, FILE), &bytes)?;
     }
     Ok(())
 }
 
-/// Reads the tag in `dir`; `None` if it is missing or damaged. Any other failure may hide an intact tag.
-fn read(disk: &impl Disk, dir: &str) -> io::Result<Option<Vec<u8>>> {
+/// Reads the file in `dir`; `None` if it is missing or damaged. Any other failure may hide an intact tag.
+fn read(disk: &impl Disk, dir: &str) -> io::Result<Option<String>> {
     let bytes = unless_lost(disk::read(disk, &join(dir, FILE)))?;
     Ok(bytes.as_deref().and_then(decode))
 }
 
-fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
-    let (tag, crc) = bytes.split_last_chunk::<4>()?;
-    let is_intact = !tag.is_empty() && u32::from_le_bytes(*crc) == crc32c::crc32c(tag);
-    is_intact.then(|| tag.to_vec())
+fn decode(bytes: &[u8]) -> Option<String> {
+    let (text, crc) = bytes.split_last_chunk::<4>()?;
+    let is_intact = !text.is_empty() && u32::from_le_bytes(*crc) == crc32c::crc32c(text);
+    is_intact.then(|| String::from_utf8_lossy(text).into_owned())
 }

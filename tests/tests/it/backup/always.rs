@@ -161,7 +161,7 @@ fn an_export_refuses_the_wal_of_another_directory() {
     servers.iter().for_each(Server::must_stop);
     let wal_dir = format!("--wal-dir={}", text(&servers[1].data_dir().join("member/wal")));
     export(&servers[0].data_dir(), &servers[0].home.join("mixed.db"), &wal_dir)
-        .fails_with("is not that of data directory");
+        .fails_with("but of another member or cluster");
 }
 
 #[test]

@@ -94,10 +94,10 @@ async fn the_same_data_in_the_wal_or_in_the_database_gives_the_same_directory() 
     let from_wal = Import::of(&etcd.data_dir(), &[]);
     assert_eq!(from_wal.assert_done("later requests").state(), from_database.state());
 
-    // Each directory has a random tag of its own.
+    // Each directory's WAL has a random tag of its own.
     let untagged = |import: &Import| {
         let mut files = import.files();
-        files.retain(|path, _| !path.ends_with(wal_tag::FILE));
+        files.retain(|path, _| !path.ends_with(wal_tag::FILE) && !path.iter().any(|part| part == "wal"));
         files
     };
     assert!(untagged(&from_wal) == untagged(&from_database), "the files differ");

@@ -106,7 +106,12 @@ pub(super) fn age(data_dir: &Path, rng: &mut Rng) -> Aged {
         syncs: false,
         identity: recovery::owner(data_dir).expect("reads").expect("it has started once"),
         founders: Vec::new(),
-        wal: WalOptions { segment_bytes: 32 << 10, reserve_segments: 0, memory_bytes: u64::MAX },
+        wal: WalOptions {
+            segment_bytes: 32 << 10,
+            reserve_segments: 0,
+            memory_bytes: u64::MAX,
+            new_tag: Some(mechi_core::wal::tag::Tag::new(1)),
+        },
         resident_bytes: u64::MAX,
         memory_bytes: u64::MAX,
         machine_boot: folder::machine_boot(),

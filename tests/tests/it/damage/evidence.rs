@@ -157,13 +157,40 @@ async fn the_wal_of_a_cluster_with_equal_flags_is_refused() {
         assert_refused(&server, "but of another member or cluster");
         export(&server, &["--allow-loss"]).0.fails_with("but of another member or cluster");
 
-        // The WAL of an earlier release has no tag, but the checkpoint knows its cluster's first entries.
+        // If the member has lost its tag, the checkpoint still knows its cluster's first entries.
         if !is_killed {
-            Harm::Delete.apply(&wal_dir(&server).join("member-tag"));
+            Harm::Delete.apply(&server.data_dir().join("member/member-tag"));
             assert_refused(&server, "founded apart");
             export(&server, &["--allow-loss"]).0.fails_with("are of two clusters");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_segments_of_a_twin_are_refused_between_a_restore_and_the_first_snapshot() {
+    let source = Server::mechi(&[]).started();
+    backup(&source);
+    let server = Server::mechi(&[]);
+    let restore = format!("import {} {}", source.home.join("backup.db").display(), server.identity_flags().join(" "));
+
+    command::mechi(&restore).ok();
+    server.spawn().expect("starts");
+    put(&server, "key", b"the twin's".to_vec()).await;
+    server.must_kill();
+    let twin = server.home.join("twin");
+    fs::rename(wal_dir(&server), &twin).expect("moves");
+    fs::remove_dir_all(server.data_dir()).expect("removes");
+
+    command::mechi(&restore).ok();
+    for segment in named(&wal_dir(&server), ".wal") {
+        Harm::Delete.apply(&segment);
+    }
+    for file in named(&twin, ".wal").into_iter().chain([twin.join("vouched")]) {
+        fs::copy(&file, wal_dir(&server).join(file.file_name().expect("a name"))).expect("copies");
+    }
+
+    assert_refused(&server, "but of another member or cluster");
+    export(&server, &["--allow-loss"]).0.fails_with("but of another member or cluster");
 }
 
 /// Makes so many puts before and after snapshots that trim the WAL, and stops the member.
@@ -197,7 +224,7 @@ async fn the_trimmed_segments_of_a_cluster_with_equal_flags_are_refused() {
     // The member's own snapshot and checkpoint lie in the middle of the other WAL, in the same term.
     server.spawn().expect("starts");
     trim_between_puts(&server, 100, 5).await;
-    fs::copy(wal_dir(&server).join("member-tag"), other.join("member-tag")).expect("copies");
+    Harm::Delete.apply(&server.data_dir().join("member/member-tag"));
     files::copy(&other, &wal_dir(&server));
 
     assert_refused(&server, "is not the one that the database was made from");

@@ -57,7 +57,7 @@ async fn a_restore_removes_what_it_has_left_in_the_wal_dir_but_no_wal_of_a_membe
 
     // These files are written in this order, and a power cut may come before any of them.
     restore().ok();
-    for unwritten in [&[][..], &["member-tag", "pair"]] {
+    for unwritten in [&[][..], &["pair"]] {
         let unfinished = server.data_dir().join("unfinished-import");
         fs::create_dir(&unfinished).expect("creates");
         fs::rename(server.data_dir().join("member"), unfinished.join("member")).expect("moves");

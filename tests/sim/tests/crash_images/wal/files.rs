@@ -7,7 +7,8 @@ use mechi_sim::tested_core::types::{Index, Term};
 use mechi_sim::tested_core::wal::{Recovered, Wal, WalOptions};
 
 /// Two or three segments fit into memory; earlier ones are read again from the disk.
-pub(super) const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, reserve_segments: 1, memory_bytes: 4096 };
+pub(super) const OPTIONS: WalOptions =
+    WalOptions { segment_bytes: 4096, reserve_segments: 1, memory_bytes: 4096, new_tag: None };
 
 /// Opens the WAL, and returns only its content.
 pub(crate) fn recover(disk: &SimDisk) -> Result<Recovered, Fatal> {
