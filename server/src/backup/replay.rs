@@ -259,10 +259,9 @@ impl Replay {
         let windows = self.state.windows.clone();
 
         for command in commands {
-            // A cluster reset that raises the revision also compacts, which cannot be undone. So stop before applying
-            // it.
+            // A command that bumps the revision also compacts, which cannot be undone. So stop before applying it.
             let is_at_revision = self.state.mvcc.revision() == revision;
-            if is_at_revision && bumps_revision(&command) {
+            if is_at_revision && bumps_revision(&self.state, &command) {
                 return Ok(true);
             }
 
@@ -411,8 +410,12 @@ pub(super) fn decode_batch(entry: &Entry) -> Result<Option<Batch>> {
     command::decode(&entry.data).map(Some).map_err(classify)
 }
 
-fn bumps_revision(command: &Command) -> bool {
-    matches!(&command.request, Some(Request::ClusterReset(reset)) if reset.bump_revision > 0)
+fn bumps_revision(state: &State, command: &Command) -> bool {
+    match &command.request {
+        Some(Request::ClusterReset(reset)) => reset.bump_revision > 0,
+        Some(Request::MemberPublish(_)) => state.bumps_at_founding,
+        _ => false,
+    }
 }
 
 fn is_about_keys(command: &Command) -> bool {

@@ -59,7 +59,7 @@ pub(super) struct Arguments {
     etcd_wal_dir: Option<PathBuf>,
     /// What to do with the last writes in the WAL of one of several members, if it does not say whether they were
     /// committed
-    #[arg(long, value_name = "ACTION")]
+    #[arg(long, value_name = "ACTION", conflicts_with = "without_log")]
     uncommitted: Option<Uncommitted>,
     /// Import a data directory whose cluster has more members than --initial-cluster; all of those must stay stopped
     #[arg(long)]

@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 pub enum Bump {
     /// By this number, which is not negative.
     By(i64),
-    /// Beyond the revisions that clients have seen.
+    /// Beyond the revisions that clients have seen, also from an earlier restore. The members must agree, so the
+    /// import raises it by a fixed number, and their first start by the clock.
     Auto,
 }
 
@@ -81,6 +82,7 @@ pub struct Import {
     pub notes: Vec<String>,
     /// A hash of all of the state.
     fingerprint: Digest,
+    bumps_at_founding: bool,
     /// Keeps etcd from starting on the source.
     _lock: Option<File>,
 }
@@ -107,16 +109,15 @@ impl Import {
 
         let bump = match wanted.bump {
             Bump::By(bump) => bump,
-            Bump::Auto if wanted.members == 1 => super::bump_by_clock(content.state.mvcc.revision()),
-            // Each member is restored by a command of its own, and all must arrive at the same revision.
             Bump::Auto => super::RESTORE_BUMP,
         };
         content.finish(bump)?;
-        let fingerprint = fingerprint(&content).with_context(reading)?;
+        let bumps_at_founding = wanted.bump == Bump::Auto;
+        let fingerprint = fingerprint(&content, bumps_at_founding).with_context(reading)?;
 
         notes.extend(alarm_notes(&content.state.alarms.list(AlarmType::None)));
         notes.extend(closing_notes(wanted, &content.members, fingerprint));
-        Ok(Self { content, notes, fingerprint, _lock: lock })
+        Ok(Self { content, notes, fingerprint, bumps_at_founding, _lock: lock })
     }
 
     /// The initial state of the new cluster of `members`, without keys and values.
@@ -129,6 +130,7 @@ impl Import {
             cluster_id: cluster_id(id_if_empty, self.fingerprint, self.content.members.cluster_id),
             conf_state: Some(ConfState { voters, ..ConfState::default() }),
             members,
+            bumps_at_founding: self.bumps_at_founding,
             ..self.content.meta()
         }
     }
@@ -142,6 +144,10 @@ fn open_source(wanted: &Wanted) -> Result<Source> {
     }
 
     ensure!(wanted.wal_dir.is_none(), "{shown} is a file: only a data directory has a WAL beside it");
+    ensure!(
+        wanted.uncommitted.is_none() && !wanted.allows_removed_member,
+        "{shown} is a file: --uncommitted and --removed-member concern the WAL of a data directory"
+    );
     Source::file(&wanted.path, wanted.without_sum)
 }
 
@@ -352,9 +358,9 @@ fn check_members(wanted: &Wanted, members: &Members) -> Result<()> {
 }
 
 /// Hashes the whole state: keys with their history, leases, alarms, users, and the old cluster.
-fn fingerprint(content: &Content) -> Result<Digest> {
+fn fingerprint(content: &Content, bumps_at_founding: bool) -> Result<Digest> {
     let mut hash = digest::Context::new(&SHA256);
-    hash.update(&content.meta().encode_length_delimited_to_vec());
+    hash.update(&StateMeta { bumps_at_founding, ..content.meta() }.encode_length_delimited_to_vec());
 
     content.changes(|changes| {
         for change in changes {

@@ -35,9 +35,3 @@ pub use records::{Exports, Records};
 /// The least by which the revision is raised when a cluster is restored from older data. The jump lets clients that
 /// have seen later revisions notice the restore.
 pub const RESTORE_BUMP: i64 = 1_000_000_000;
-
-/// The bump that takes `revision` to the microseconds since 1970. No cluster makes a revision in each microsecond, so
-/// the result is above all that an earlier restore of the same data has given out.
-pub fn bump_by_clock(revision: i64) -> i64 {
-    RESTORE_BUMP.max(jiff::Timestamp::now().as_microsecond() - revision)
-}

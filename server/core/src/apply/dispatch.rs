@@ -15,6 +15,8 @@ use mechi_proto::mechipb::command::Request;
 /// Applies the requests of one batch.
 pub(super) struct Dispatcher<'a> {
     pub(super) entry: &'a Entry,
+    /// The wall clock of the member that has proposed the batch.
+    pub(super) wall_ms: i64,
     /// Whether this process has proposed the batch, and so responds to its clients.
     pub(super) responds_to_client: bool,
     pub(super) values: &'a dyn Values,
@@ -57,7 +59,7 @@ impl Dispatcher<'_> {
             Request::QuotaDelete(rule) => state.quotas.delete(&rule.prefix, rule.depth).map(|()| Response::Internal),
 
             // Members.
-            Request::MemberPublish(published) => members::publish(state, published, self.entry, out),
+            Request::MemberPublish(published) => members::publish(state, published, self.entry, self.wall_ms, out),
             Request::ClusterInit(init) => members::init(state, init, out),
             Request::MemberAdd(request) => members::add(state, request, out),
             Request::MemberRemove(request) => members::remove(state, request.id, out),

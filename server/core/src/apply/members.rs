@@ -136,11 +136,18 @@ pub(super) fn publish(
     state: &mut State,
     published: &mechipb::MemberPublish,
     entry: &Entry,
+    wall_ms: i64,
     out: &mut Outcomes,
 ) -> Result<Response, Error> {
     let is_first_of_cluster = state.members.values().all(|member| member.client_ur_ls.is_empty());
     if state.founding == 0 && is_first_of_cluster {
         state.founding = State::founding_of(entry);
+    }
+
+    // No member serves before it has published, so no client has seen a revision of this cluster yet. The time comes
+    // from the log because the members, which were restored one by one, must agree on it.
+    if std::mem::take(&mut state.bumps_at_founding) {
+        bump_revision(state, bump_to_clock(state.mvcc.revision(), wall_ms), out)?;
     }
 
     // The member may have left the cluster since it proposed this.
@@ -241,17 +248,28 @@ pub(super) fn reset(
     state.cluster_id = reset.cluster_id;
     state.begins_at = index;
 
-    // Clients may have seen revisions that this state lacks. Bumping the revision and compacting up to it forces them
-    // to read everything again.
-    if reset.bump_revision > 0 {
-        state.mvcc.bump_revision(reset.bump_revision);
+    bump_revision(state, reset.bump_revision, out)?;
+    out.members_changed = true;
+    Ok(Response::Internal)
+}
+
+/// The bump that takes `revision` to the microseconds since 1970, or 0 if it is beyond them. No cluster makes a
+/// revision in each microsecond, so the result is above all that an earlier restore of the same data has
+/// given out.
+pub fn bump_to_clock(revision: i64, wall_ms: i64) -> i64 {
+    wall_ms.saturating_mul(1_000).saturating_sub(revision).max(0)
+}
+
+/// Raises the revision and compacts up to it, so that clients which have seen revisions that this state lacks must read
+/// everything again.
+fn bump_revision(state: &mut State, bump: i64, out: &mut Outcomes) -> Result<(), Error> {
+    if bump > 0 {
+        state.mvcc.bump_revision(bump);
         let revision = state.mvcc.revision();
         state.mvcc.compact(revision)?;
         out.compaction = Some(revision);
     }
-
-    out.members_changed = true;
-    Ok(Response::Internal)
+    Ok(())
 }
 
 /// Notes the present cluster as the newest predecessor, so that its members can be fenced.
@@ -339,6 +357,19 @@ mod tests {
         assert!(remove_guarded(&mut state, &request(1), &mut Outcomes::default()).is_ok());
         assert_eq!(remove_guarded(&mut state, &request(2), &mut Outcomes::default()), Err(Error::UnhealthyCluster));
         assert_eq!(remove_guarded(&mut state, &request(1), &mut Outcomes::default()), Err(Error::MemberNotFound));
+    }
+
+    #[test]
+    fn only_the_first_member_that_publishes_in_a_restored_cluster_raises_the_revision() {
+        let entry = Entry { index: 2, term: 2, kind: crate::types::entry::EntryKind::Normal, data: "publish".into() };
+        for (is_restored, wanted) in [(true, (7_000, 7_000)), (false, (1, -1))] {
+            let mut state = State { bumps_at_founding: is_restored, ..cluster(&[1, 2]) };
+            for (member_id, wall_ms) in [(1, 7), (2, 9)] {
+                let published = mechipb::MemberPublish { member_id, ..Default::default() };
+                publish(&mut state, &published, &entry, wall_ms, &mut Outcomes::default()).unwrap();
+            }
+            assert_eq!((state.mvcc.revision(), state.mvcc.compact_revision()), wanted);
+        }
     }
 
     #[test]

@@ -30,6 +30,7 @@ pub mod state;
 pub mod txn;
 
 pub(crate) use digest_links::entry_crc;
+pub use members::bump_to_clock;
 pub use outcomes::{Counts, Outcomes, QuotaEvent};
 
 use crate::auth::{Caller, permit};
@@ -91,7 +92,8 @@ pub fn apply(
         let is_new = state.windows.admit(batch.member, batch.boot, batch.number);
         if is_new {
             let responds_to_client = answer_to == AnswerTo { member: batch.member, boot: batch.boot };
-            let dispatcher = Dispatcher { entry, responds_to_client, values, quota_events: Vec::new() };
+            let wall_ms = batch.wall_ms;
+            let dispatcher = Dispatcher { entry, wall_ms, responds_to_client, values, quota_events: Vec::new() };
             digest = apply_batch(state, &batch, dispatcher, entry_crc, digest, out)?;
         }
     }

@@ -55,6 +55,8 @@ pub struct State {
     /// in which the first member published its URLs; that entry contains a timestamp. The field is 0 before that entry
     /// is applied, or if an older version has stored the state without it.
     pub founding: u32,
+    /// Whether that entry is still to raise the revision, because the cluster was restored from older data.
+    pub bumps_at_founding: bool,
 
     /// The index of the last applied entry.
     pub applied_index: Index,
@@ -96,6 +98,7 @@ impl State {
             begins_at: 0,
             predecessors: Vec::new(),
             founding: 0,
+            bumps_at_founding: false,
             applied_index: 0,
             applied_term: 0,
             last_entry: None,
@@ -166,6 +169,7 @@ impl State {
             begins_at: self.begins_at,
             predecessors: self.predecessors.clone(),
             founding: self.founding,
+            bumps_at_founding: self.bumps_at_founding,
             join_tokens: self.join_tokens.clone(),
         }
     }
@@ -195,6 +199,7 @@ impl State {
             begins_at: meta.begins_at,
             predecessors: meta.predecessors,
             founding: meta.founding,
+            bumps_at_founding: meta.bumps_at_founding,
             join_tokens: meta.join_tokens,
             applied_index: meta.applied_index,
             applied_term: meta.applied_term,

@@ -18,6 +18,8 @@ const MAGIC: &[u8; 8] = b"MECHISNP";
 const FORMAT: u32 = 1;
 /// The format for a feature level above 0. Versions of Mechi that predate feature levels refuse it.
 const FORMAT_LEVELS: u32 = 2;
+/// The format for a state whose revision is still to be raised. Version 0.4.0, which would not raise it, refuses it.
+const FORMAT_BUMP: u32 = 3;
 
 const HEADER_BYTES: usize = 72;
 const CRC_BYTES: usize = 4;
@@ -81,7 +83,11 @@ impl Manifest {
     /// Encodes the file.
     pub fn encode(&self) -> Vec<u8> {
         let state = self.meta.encode_to_vec();
-        let format = if self.meta.feature_level > 0 { FORMAT_LEVELS } else { FORMAT };
+        let format = match self.meta {
+            StateMeta { bumps_at_founding: true, .. } => FORMAT_BUMP,
+            StateMeta { feature_level: 1.., .. } => FORMAT_LEVELS,
+            _ => FORMAT,
+        };
         let mut out =
             Vec::with_capacity(HEADER_BYTES + state.len() + self.chunks.len() * DESCRIPTION_BYTES + CRC_BYTES);
 
@@ -159,7 +165,7 @@ fn check_crc<'a>(bytes: &'a [u8], path: &str) -> Result<&'a [u8], Fatal> {
 /// Checks that this version can read a manifest with this header.
 fn check_format(header: &[u8], path: &str) -> Result<(), Fatal> {
     let format = u32_at(header, FORMAT_AT);
-    if ![FORMAT, FORMAT_LEVELS].contains(&format) || u64_at(header, RESERVED_AT) != 0 {
+    if ![FORMAT, FORMAT_LEVELS, FORMAT_BUMP].contains(&format) || u64_at(header, RESERVED_AT) != 0 {
         return Err(corrupt(path, FORMAT_AT, format!("format {format} is not known to this version")));
     }
 

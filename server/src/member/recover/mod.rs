@@ -10,7 +10,7 @@
 mod guard;
 
 use crate::config::Config;
-use crate::etcd_files::bump_by_clock;
+use crate::etcd_files::RESTORE_BUMP;
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::{Bootstrap, moved};
 use crate::member::peer_info::PROCESS;
@@ -19,6 +19,7 @@ use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{self, Opened, founders};
 use crate::tls::Tls;
 use anyhow::{Context, Result, ensure};
+use mechi_core::apply::bump_to_clock;
 use mechi_core::command;
 use mechi_core::feature_level;
 use mechi_core::types::entry::{Entry, EntryKind, HardState};
@@ -137,7 +138,7 @@ impl Stopped {
         // Make the entry that resets the cluster, in a term of its own.
         let raise_level = Request::FeatureLevel(FeatureLevel { level: feature_level::LEVEL });
         let wall_ms = jiff::Timestamp::now().as_millisecond();
-        let bump_revision = bump_by_clock(state.mvcc.revision());
+        let bump_revision = bump_to_clock(state.mvcc.revision(), wall_ms).max(RESTORE_BUMP);
         let reset = Request::ClusterReset(ClusterReset { cluster_id, member_id: member, bump_revision, wall_ms });
         let commands = [raise_level, reset].map(|request| Command {
             internal: true,

@@ -116,6 +116,7 @@ async fn a_write_above_the_commit_index_of_one_of_three_members_needs_a_decision
     leader.must_kill();
     put.await.expect("no panic").expect_err("no quorum");
     import(leader, &[]).assert_refused("--uncommitted=apply");
+    import(leader, &["--uncommitted=apply", "--without-log"]).assert_refused("cannot be used with");
     import(leader, &["--uncommitted=apply"]).assert_done("imported 2 keys");
     import(leader, &["--uncommitted=drop"]).assert_done("imported 1 keys").assert_done("lost: the last 1");
 }

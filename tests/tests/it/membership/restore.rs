@@ -62,7 +62,7 @@ fn a_restored_member_without_a_quorum_does_not_stop_the_old_cluster() {
     let (mut site, backup) = saved();
     restore(&site, 0, &backup, &[0, 1, 2]);
     start(&mut site, &[0]);
-    site.machines[0].server.log_with("refused a call of another member");
+    site.machines[0].server.log_with("which may still serve there");
     kill(&site, &[1]);
     start(&mut site, &[1]);
     assert!(has(&site, 1, "later") && has(&site, 2, "later"));
@@ -160,16 +160,20 @@ fn with_auto_join_a_member_that_was_restored_alone_waits_for_the_others_to_answe
 
 #[test]
 fn a_second_restore_of_a_backup_gives_out_no_revision_again() {
-    let mut site = site(1);
-    let backup = site.path("backup.db");
-    site.mechictl(0, &["snapshot", "save", &backup.display().to_string()]).ok();
+    for members in [&[0][..], &[0, 1, 2]] {
+        let mut site = site(members.len());
+        let backup = site.path("backup.db");
+        site.mechictl(0, &["snapshot", "save", &backup.display().to_string()]).ok();
 
-    let mut restored = || {
-        restore_alone(&mut site, 0, &backup);
-        start(&mut site, &[0]);
-        site.must(0, async |mut client, _| client.put("k", "v").await).expect("it accepts a write")
-    };
-    assert!(restored() < restored());
+        let mut restored = || {
+            for &n in members {
+                restore(&site, n, &backup, members);
+            }
+            start(&mut site, members);
+            site.must(0, async |mut client, _| client.put("k", "v").await).expect("it accepts a write")
+        };
+        assert!(restored() < restored(), "{members:?}");
+    }
 }
 
 #[test]
