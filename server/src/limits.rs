@@ -405,6 +405,9 @@ pub const REPAIR_ATTEMPTS_MAX: usize = 5;
 
 // Founding, joining and replacing a cluster.
 
+/// How long `mechi config` waits for the list of backups. It then warns that it could not check them.
+pub const BACKUP_PREVIEW_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long a member without data keeps querying a peer that accepts connections, but is still loading its data or does
 /// not respond. After that, the member relies on the responses of the other peers.
 pub const SLOW_PEER_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,5 +1,5 @@
 //! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts
-//! nothing and reads no data.
+//! nothing and changes nothing.
 
 use super::{action, join, preflight};
 use crate::config::addresses::join_cluster;
@@ -8,6 +8,7 @@ use crate::config::reading::{Invocation, Reading};
 use crate::config::table::{self, Effect, FLAGS, Flag, Group};
 use crate::config::value::{Kind, shown_bytes};
 use crate::config::{Config, help};
+use crate::member::bootstrap::predict;
 use crate::takeover;
 use serde_json::{Value, json};
 use std::io::{self, Write};
@@ -20,8 +21,9 @@ Print the settings that a member would start with, each with its source, or the 
 Usage: mechi config [FLAGS] [OPTIONS]
 
 FLAGS are those of a member (mechi --help lists them); its ETCD_* variables and its config file are read as well.
-No member is started, and no data is read. If --data-dir is etcd's, which may be running, the flags, the
-directory and the free disk space are checked for a takeover.
+No member is started, and nothing is written. If --data-dir exists, the flags are compared with it, and an empty
+one with --backup-to. If it is etcd's, which may be running, the flags, the directory and the free disk space are
+checked for a takeover.
 
 Options:
   -w, --write-out <FORMAT>  Output format [default: simple]
@@ -29,7 +31,7 @@ Options:
   -h, --help                Print help
 
 The exit code is 1 if something is wrong with these settings, and otherwise 0. A start can still fail, for example
-because of the member's data or a port that is in use.
+because of damage, another member's answer or a port that is in use.
 
 Examples:
   mechi config --name=node-1 --data-dir=/var/lib/mechi
@@ -174,11 +176,24 @@ impl Report {
                 if let Err(why) = &config.initial_cluster {
                     self.errors.push(format!("{why} (this matters at a member's first start only)"));
                 }
+                self.check_data(config);
             }
             Err(refusal) => self.errors.push(format!("{refusal:#}")),
         }
 
         self.errors.extend(preflight::refusals(config));
+    }
+
+    /// Compares the flags with the data directory. Without one, this may not be the member's machine.
+    fn check_data(&mut self, config: &Config) {
+        if !config.data_dir.is_dir() {
+            return;
+        }
+
+        match predict::refusal(config) {
+            Ok(refusal) => self.errors.extend(refusal),
+            Err(error) => self.warnings.push(format!("the flags are not compared with the data: {error:#}")),
+        }
     }
 
     fn table(&self) -> String {

@@ -126,3 +126,34 @@ fn backups_that_would_not_be_made_or_would_leak_are_refused() {
     config(&["--backup-to=s3://bucket"], &keys).fails_with("--backup-unencrypted");
     config(&["--backup-to=s3://bucket", "--backup-unencrypted"], &keys).ok();
 }
+
+#[test]
+fn mechi_config_predicts_the_refusal_of_a_restore_that_lacks_listed_members() {
+    let source = Server::mechi(&[]).started();
+    let backup = source.home.join("backup.db").display().to_string();
+    source.mechictl(&format!("snapshot save {backup}")).ok();
+    let data_dir = format!("--data-dir={}", source.home.join("restored").display());
+    mechi_harness::command::mechi(&format!("import {backup} {data_dir}")).ok();
+
+    config(&[&data_dir], &[]).ok();
+    let pair = "--initial-cluster=default=http://localhost:2380,other=http://localhost:2381";
+    config(&[&data_dir, pair], &[]).fails_with("was restored as a cluster without other");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mechi_config_predicts_the_refusal_of_an_empty_directory_whose_cluster_has_backups() {
+    let backups = tempfile::tempdir().expect("a folder");
+    let backup_to = format!("--backup-to={}", backups.path().display());
+    let server = Server::mechi(&[&backup_to]).started();
+    let list = format!("backup list {}", backups.path().display());
+    mechi_harness::wait::until("a backup", async || mechi_harness::command::mechi(&list).result()).await;
+
+    let identity = server.identity_flags();
+    let flags: Vec<&str> = identity.iter().chain([&backup_to]).map(String::as_str).collect();
+    config(&flags, &[]).ok();
+
+    server.must_stop();
+    std::fs::remove_dir_all(server.data_dir().join("member")).expect("removes");
+    config(&flags, &[]).fails_with("--backup-to has backups of cluster");
+    server.refuses("--backup-to has backups of cluster");
+}

@@ -19,6 +19,7 @@ mod known;
 pub(super) mod moved;
 pub(crate) mod notes;
 pub mod outdated;
+pub mod predict;
 mod settle;
 pub(super) mod succession;
 

@@ -70,7 +70,7 @@ pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
 }
 
 /// The metadata of the newest readable checkpoint or snapshot; empty if there is none.
-fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
+pub fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
     let checkpoint = read_checkpoint(&disk.resolve(STORE_DIR))?.and_then(Checkpoint::from_bytes);
     let (manifests, _) = match snapshot::list(disk, SNAP_DIR) {
         Ok(listed) => listed,
