@@ -54,7 +54,7 @@ pub mod undone_changes;
 mod damage_verdict;
 
 use crate::config::Config;
-use crate::config::backup::Backups;
+use crate::config::backup::{Backups, Location};
 use crate::keeper::Keeper;
 use crate::pipeline::driver::DriverHandle;
 use crate::storage::disk::RealDisk;
@@ -65,6 +65,7 @@ use limits::{ROUND_MAX, STOP_MAX, TAP_BYTES_MAX};
 use mechi_core::apply::state::State;
 use mechi_core::effect::RoleKind;
 use mechi_core::types::entry::Entry;
+use mechi_proto::mechi::v1::BackupPlace;
 use parking_lot::{Condvar, Mutex, RwLock};
 pub use recent_entries::Tap;
 use shipper::Shipper;
@@ -93,6 +94,17 @@ const REREAD_PAUSE: Duration = Duration::from_millis(100);
 
 /// The file in the data directory that remembers on which mount a directory target was.
 const MOUNT_NOTE: &str = "member/backup-mount";
+
+/// Describes a target to a client that wants to read the backups. It contains no secret.
+pub fn place(location: &Location) -> BackupPlace {
+    match location {
+        Location::Directory(path) => {
+            let absolute = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+            BackupPlace { location: absolute.display().to_string(), ..BackupPlace::default() }
+        }
+        Location::Bucket { .. } => BackupPlace { location: location.to_string(), ..s3::server() },
+    }
+}
 
 /// The settings of a process that makes backups, with its key and credentials.
 pub struct Setup {

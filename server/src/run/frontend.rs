@@ -64,6 +64,7 @@ impl<'a> Frontend<'a> {
         let election_timeout_ms = u64::try_from(config.election_timeout.as_millis()).unwrap_or(u64::MAX);
         let options = grpc::Options {
             only_backups: calls == Calls::OnlyBackups,
+            backup_place: config.backups.as_ref().map(|backups| crate::backup::place(&backups.to)),
             max_request_bytes: config.max_request_bytes,
             max_txn_ops: config.max_txn_ops,
             requires_authentication: config.requires_authentication,

@@ -64,6 +64,8 @@ pub struct Options {
     pub insecure_peers: bool,
     /// Whether the member serves only logins and snapshots, because it has found no quorum since its start.
     pub only_backups: bool,
+    /// Where `--backup-to` puts the backups.
+    pub backup_place: Option<mechi_proto::mechi::v1::BackupPlace>,
 }
 
 impl Options {
@@ -93,6 +95,7 @@ impl Default for Options {
             requires_authentication: false,
             insecure_peers: false,
             only_backups: false,
+            backup_place: None,
             lease_ttl_min: Self::lease_ttl_min(election_timeout_ms),
         }
     }

@@ -20,7 +20,8 @@ pub async fn inspect(session: Session, request: InspectRequest) -> Result<Inspec
         }
         Some(Topic::Load(_)) => {
             member.permit(&session.caller, &request)?;
-            let load = member.load(&queues).await?;
+            let mut load = member.load(&queues).await?;
+            load.backup_place.clone_from(&session.server.options.backup_place);
             Ok(InspectResponse { header: Some(member.header(CURRENT_REVISION)), space: None, load: Some(load) })
         }
         None => Err(Status::unimplemented("Inspect knows the topics space and load")),

@@ -20,6 +20,7 @@ use object_store::{Error, ObjectStoreExt, PutPayload};
 use parking_lot::Mutex;
 use retry::{Retry, Transient};
 use settings::Client;
+pub(super) use settings::server;
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use tokio::runtime::Runtime;
@@ -38,8 +39,7 @@ pub(super) struct Bucket {
 
 impl Bucket {
     pub(super) fn from_environment(bucket: &str, prefix: &str, user: User) -> Result<Self> {
-        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        Self::new(bucket, prefix, user, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+        Self::new(bucket, prefix, user, settings::environment())
     }
 
     /// Checks the variables, and sends nothing. No error shows a value.

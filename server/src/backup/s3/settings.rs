@@ -8,6 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use http::{HeaderMap, HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use md5::{Digest, Md5};
+use mechi_proto::mechi::v1::BackupPlace;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::{ClientOptions, RetryConfig};
 use parking_lot::Mutex;
@@ -156,6 +157,21 @@ impl Variables {
             Some(_) => Err(anyhow!("{name} must be true or false")),
         }
     }
+}
+
+/// The variables of this process.
+pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
+}
+
+/// The endpoint and the region that this process uses. [`client`] has refused an endpoint with a password.
+pub(in crate::backup) fn server() -> BackupPlace {
+    let variables = Variables::new(environment());
+    let first = |names| variables.first(names).unwrap_or_default().to_owned();
+
+    let endpoint = first(&S3_ENDPOINTS[..]);
+    BackupPlace { endpoint, region: first(&["AWS_REGION", "AWS_DEFAULT_REGION"]), ..BackupPlace::default() }
 }
 
 /// Checks the variables, and makes the client of a bucket. It sends nothing, and no error shows a value.
