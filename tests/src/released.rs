@@ -70,6 +70,11 @@ pub const GENERATIONS: Released =
 pub const QUOTAS: Released =
     Released { archive: "level-7-6b9bb4af.tar.xz", name: "quotas", revision: 6, hash: 2_636_268_074 };
 
+/// A restored member that has never started. Its manifest has format 3, and its WAL a tag. The revision is the one
+/// before its first start, which leaves no revision to hash.
+pub const RESTORED: Released =
+    Released { archive: "manifest-3-da9677c3.tar.xz", name: "restored", revision: 1_000_000_003, hash: 0 };
+
 const THIRD: &str = "released-f07bdbdd.tar.xz";
 
 /// A directory of release 0.2.0, with authentication. The password of each user is its name.

@@ -6,7 +6,7 @@ use mechi_harness::command;
 use mechi_harness::fixtures::config;
 use mechi_harness::oracle;
 use mechi_harness::process::{Server, start_all};
-use mechi_tests::released::{ONE, PEER_URL, Released, TAKEN, THREE, v0_3_0, v0_4_0};
+use mechi_tests::released::{ONE, PEER_URL, RESTORED, Released, TAKEN, THREE, v0_3_0, v0_4_0};
 
 /// The revision and hash of `one.db`.
 const SAVED: (i64, u32) = (38, 366_582_128);
@@ -76,6 +76,17 @@ async fn aged_members_of_0_4_0_open_whole() {
         client.get("any").await.expect("the WAL is applied");
         let found = client.hash_kv(0).await.expect(sample.name);
         assert_eq!((found.hash_revision, found.hash), (sample.revision, sample.hash), "{}", sample.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_with_a_manifest_of_format_3_opens_whole_and_raises_its_revision() {
+    let (_server, mut client) = RESTORED.member(&[]).connected().await;
+
+    for (key, value) in [("/a", "1"), ("/b", "2")] {
+        let found = client.get(key).await.expect("reads");
+        assert_eq!(found.kvs[0].value, value);
+        assert!(found.header.expect("a header").revision > 1_000 * RESTORED.revision);
     }
 }
 
