@@ -41,7 +41,9 @@ class Change:
 CHANGES = [
     Change("$ mechictl downgrade status >", ["69c1b31d"], "It fails again, as in 0.2.0", has_other_code=True),
     Change("~ mechictl undo --prefix /config/ --to 3 --yes", ["f07bdbdd", "69c1b31d"], "values only on a terminal"),
-    Change("~ mechictl undo --prefix /config/ --from", ["f07bdbdd", "69c1b31d"], "values only on a terminal"),
+    Change("~ mechictl undo --prefix /config/ --from", ["f07bdbdd", "69c1b31d"], "only creates", has_other_code=True),
+    Change("$ mechictl get /config/replicas", ["f07bdbdd", "69c1b31d"], "only creates what is missing"),
+    Change("~ mechictl undo --prefix /registry/", ["f07bdbdd", "69c1b31d"], "matches no key", has_other_code=True),
     Change("~ mechictl top", ["f07bdbdd"], "`mechictl top` has a second line"),
     Change("~ mechictl migrate check", ["f07bdbdd", "69c1b31d"], "the check has a new line for them"),
     Change("~ mechictl snapshot status backup.db", ["22d1609"], "`snapshot status` fills its column `VERSION`"),

@@ -192,9 +192,11 @@ def test_deleted_changed_and_created_keys_get_their_old_state_and_others_stay(an
     assert lines[-1] == {"outcome": {"finished": True, "undone": 65, "left": 0, "revision": store.revision()}}
     assert store.all() == before | {b"/a0": (b"other", 0)}
     assert "Nothing to undo" in store.undo(f"/a/ --prefix --to {good} --yes")
-    assert "add --prefix" in store.undo(f"/a/ --to {good} --yes")
-    assert "check its spelling" in store.undo(f"/aa/ --prefix --to {good} --yes")
-    assert "check its spelling" not in store.undo(f"/a/ --prefix --to {good} --yes")
+    assert "add --prefix" in store.undo(f"/a/ --to {good} --yes", 1)
+    assert "the prefix /aa/ matches no key" in store.undo(f"/aa/ --prefix --to {good} --yes", 1)
+    good = store.revision()
+    store.ctl("put /a/same changed")
+    assert f"no key of revision {good} is missing" in store.undo(f"/a/ --prefix --to {good} --only-deleted --yes")
 
 
 def test_a_value_that_just_fits_into_a_put_is_restored(any_store):
@@ -252,7 +254,7 @@ def test_a_time_means_the_state_after_the_last_change_before_it(store):
     first = json.loads(store.ctl("history --prefix=/a/ -w json"))[-2]
     assert (first["revision"], first["puts"], first["key"]) == (last - 1, 1, coded(b"/a/k"))
     assert '"2" -> "1"' in store.undo(f"--prefix /a/ --to {first['time']} --dry-run")
-    assert "Nothing to undo" in store.undo(f"--prefix /b/ --to {first['time']} --dry-run")
+    assert "matches no key" in store.undo(f"--prefix /b/ --to {first['time']} --dry-run", 1)
     store.ctl(f"compaction {store.put({b'/b/k': b'1'})}")
     time.sleep(0.01)
     after = datetime.now(UTC).isoformat()
@@ -290,6 +292,7 @@ def test_bad_requests_are_refused_and_change_nothing(store):
         ("--namespace shop --yes", 1, "no deletion of the namespace shop"),
         ("--prefix /a/ --to= --yes", 128, "--to is empty"),
         ("--prefix /a/ --to 4 --namespace= --yes", 128, "--namespace is empty"),
+        ("--namespace a/b --yes", 128, "has no slash"),
         ("--prefix /a/ --to 0 --yes", 128, "is no revision"),
         ("--prefix /a/ --to 2020-01-01T10:00:00 --yes", 128, "no time zone"),
         ("--prefix /a/ --to 2999-01-01T10:00:00Z --yes", 128, "in the future"),
@@ -395,15 +398,17 @@ def test_an_undo_that_is_interrupted_anywhere_and_compacted_ends_as_one_that_was
 def test_the_keys_of_locks_are_left_unless_a_flag_asks_for_them(store):
     for lease in [7, 8, 9]:
         store.call("lease/grant", ID=lease, TTL=3600)
+    event = {b"/a/events/shop/e": (kubernetes_object("Event", "e"), 9)}
+    store.put({b"/a/events/shop/e": kubernetes_object("Event", "e")}, lease=9)
     good = store.put({b"/a/lock/7": b"", b"/a/service": b"1"}, lease=7)
     store.ctl("del --prefix /a/")
     store.put({b"/a/lock/8": b""}, lease=8)
-    store.put({b"/a/events/shop/e": kubernetes_object("Event", "e")}, lease=9)
-    said = store.undo(f"--prefix /a/ --to {good} --yes", 6)
+    store.put({b"/a/events/shop/e": kubernetes_object("Event", "e", changed="yes")}, lease=9)
+    said = store.undo(f"--prefix /a/ --to {good} --yes --pause=1ms", 6)
     assert all(f"/a/lock/{lease}  a live lease holds it" in said for lease in [7, 8])
-    assert store.all() == {b"/a/lock/8": (b"", 8), b"/a/service": (b"1", 7)}
+    assert store.all() == {b"/a/lock/8": (b"", 8), b"/a/service": (b"1", 7)} | event
     store.undo(f"--prefix /a/ --to {good} --yes --live-leases")
-    assert store.all() == {b"/a/lock/7": (b"", 7), b"/a/service": (b"1", 7)}
+    assert store.all() == {b"/a/lock/7": (b"", 7), b"/a/service": (b"1", 7)} | event
 
 
 def test_a_namespace_has_its_compressed_its_cbor_and_its_unreadable_objects(store):
@@ -421,7 +426,7 @@ def test_a_namespace_has_its_compressed_its_cbor_and_its_unreadable_objects(stor
     decoded = store.ctl("get --decode --prefix /registry/")
     assert (decoded.count("kind: Pod"), decoded.count("kind: Widget")) == (2, 2)
     store.ctl("del --prefix /registry/")
-    assert "check its spelling" in store.undo(f"--prefix /registry/ --namespace shoe --to {good} --yes")
+    assert "check its spelling" in store.undo(f"--prefix /registry/ --namespace shoe --to {good} --yes", 1)
     said = store.undo(f"--prefix /registry/ --namespace shop --to {good} --yes --pause=1ms")
     assert "1 values of Kubernetes cannot be read" in said and "step 3 of 3" in said
     assert store.all() == {key: (value, 0) for key, value in own.items()}
@@ -437,8 +442,10 @@ def test_a_snapshot_gives_compacted_keys_back_only_to_its_own_cluster(tmp_path, 
         store.ctl(f"snapshot save {file}")
         store.ctl("del --prefix /")
         store.ctl(f"compaction {store.revision()}")
+        store.put({b"/a/newer": b"1"})
+        assert "matches no key" in store.undo(f"--prefix /aa/ --from {file} --yes", 1)
         store.undo(f"--prefix /a/ --from {file} --yes")
-        assert store.all() == {b"/a/k": (b"2", 0)}
+        assert store.all() == {b"/a/k": (b"2", 0), b"/a/newer": (b"1", 0)}
         store.undo(f"--prefix /a/ --from {file} --to {older} --yes")
         assert store.all() == {b"/a/k": (b"1", 0), b"/a/short-lived": (b"1", 0)}
         assert "revisions 1 to 4" in store.undo(f"--prefix /a/ --from {file} --to 5 --yes", 1)
@@ -463,8 +470,8 @@ def test_a_continuous_backup_gives_compacted_keys_back_at_a_revision_or_a_time(t
         source = f"--prefix /a/ --from {target} --key-file {key}"
 
         def is_backed_up():
-            line = store.line(f"undo {source} --dry-run")
-            return "Nothing to undo" in subprocess.run(line, **PIPES).stdout
+            line = store.line(f"history {source} -w json")
+            return f'"revision":{store.revision()},' in subprocess.run(line, **PIPES).stdout
 
         store.put({b"/a/k": b"0"})
         eventually("there is a backup", is_backed_up)
@@ -478,6 +485,19 @@ def test_a_continuous_backup_gives_compacted_keys_back_at_a_revision_or_a_time(t
         for to, value in [(first, b"1"), (second, b"2")]:
             store.undo(f"{source} --to {to} --yes")
             assert store.all() == {b"/a/k": (value, 0)}
+        store.ctl("del /a/k")
+        store.put({b"/a/order": b"paid"})
+        store.undo(f"{source} --yes")
+        assert store.all() == {b"/a/k": (b"2", 0), b"/a/order": (b"paid", 0)}
+
+        store.ctl("del /a/k")
+        store.ctl(f"compaction {store.put({b'/b': b''})}")
+        assert "key" in store.undo("--prefix /a/ --yes", 1)
+        assert f"the backups in {target} are read" in store.undo(f"--prefix /a/ --key-file {key} --yes")
+        assert store.all()[b"/a/k"] == (b"2", 0)
+        store.undo(f"/a/k --key-file {key} --to {first} --yes")
+        assert store.all()[b"/a/k"] == (b"1", 0)
+
         assert "--other-cluster" in other.undo(f"{source} --to {first} --yes", 1)
         other.undo(f"{source} --to {first} --other-cluster --yes")
         assert other.all() == {b"/a/k": (b"1", 0)}
@@ -514,13 +534,13 @@ def test_a_namespace_comes_back_as_before_its_deletion_began_however_far_that_ha
     for count in [1, 3, 7]:
         for words in ["--namespace shop", "--prefix /registry/ --namespace shop --to {}"]:
             # This pod was on its way out anyway.
-            store.put({b"/registry/pods/shop/old": kubernetes_object("Pod", "o", **MARK)})
+            store.put({b"/registry/pods/shop/old": kubernetes_object("Pod", "o", "d", **MARK)})
             steps = list(islice(deletion_steps(store), count))
             store.ctl("del /registry/pods/shop/old")
             said = store.undo(f"{words.format(max(steps[0], steps[-1] - 1))} {QUICKLY}")
             assert f"began with revision {steps[0]}" in said and f"Back to revision {steps[0] - 1}:" in said
             assert store.all() == WHOLE_SHOP
-    assert "is back since its last deletion" in store.undo(f"--namespace shop {QUICKLY}", 1)
+    assert "Nothing to undo" in store.undo(f"--namespace shop {QUICKLY}")
 
 
 def test_objects_that_a_running_deletion_takes_after_the_plan_come_back_too(store):
@@ -538,7 +558,6 @@ def test_objects_that_a_running_deletion_takes_after_the_plan_come_back_too(stor
         ("/registry", "/registry/pods/shop/p", "with --namespace"),
         ("/registry", "--prefix /registry/secrets/", "with --namespace"),
         ("/registry", "--prefix /registry/pods/ --namespace shop", "includes /registry/namespaces/shop"),
-        ("/registry", "--namespace shop --only-deleted", "without --only-deleted"),
         ("/k8s/a", "--prefix /k8s/a/pods/", "includes /k8s/a/namespaces/shop"),
         ("/k8s/a", "--prefix /k8s/a/example.com/", "includes /k8s/a/namespaces/shop"),
     ],
@@ -550,7 +569,11 @@ def test_no_selection_restores_objects_into_a_namespace_that_stays_terminating(s
         f"{prefix}/example.com/widgets/shop/w".encode(): kubernetes_object("Widget", "w"),
         f"{prefix}/secrets/shop/s".encode(): b"k8s:enc:aescbc:v1:key:\xff",
     }
-    whole = {namespace: SHOP[NAMESPACE], **objects}
+    others = {
+        f"{prefix}/secrets/other/s".encode(): b"k8s:enc:aescbc:v1:key:\xfe",
+        f"{prefix}/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com".encode(): b"{}",
+    }
+    whole = {namespace: SHOP[NAMESPACE], **objects, **others}
     good = store.put(whole)
 
     store.put({namespace: kubernetes_object("Namespace", "n", namespace="", **MARK)})
@@ -558,7 +581,7 @@ def test_no_selection_restores_objects_into_a_namespace_that_stays_terminating(s
         store.ctl(f"del {key.decode()}")
 
     assert advice in store.undo(f"{words} --to {good} {QUICKLY}", 1)
-    assert list(store.all()) == [namespace]
+    assert set(store.all()) == {namespace, *others}
 
     store.undo(f"--namespace shop --prefix {prefix}/ --to {good} {QUICKLY}")
     assert store.all() == {key: (value, 0) for key, value in whole.items()}
@@ -656,11 +679,11 @@ def test_history_and_undo_find_a_compacted_deletion_in_backups(tmp_path):
         assert store.history(f"--prefix /registry/ --from {target} --limit 2 --rev {began + 1}")[0] == rows[1:3]
         assert store.history(f"--prefix /registry/ --from {file}")[0] == [row | {"time": "unknown"} for row in rows]
 
-        assert "--from=BACKUP --to=deletion searches a backup" in store.undo(f"--namespace shop {QUICKLY}", 1)
-        assert "no deletion of the namespace shoe" in store.undo(f"--namespace shoe --from {file} {QUICKLY}", 1)
+        assert f"began with revision {began}" in store.undo("--namespace shop --dry-run")
+        assert "the namespace shoe matches no key" in store.undo(f"--namespace shoe --from {file} {QUICKLY}", 1)
         assert f"began with revision {began}" in store.undo(f"--namespace shop --from {file} --dry-run")
-        assert "Nothing to undo" in store.undo(f"--prefix /a/ --from {file} --dry-run")
-        assert "1 keys to restore" in store.undo(f"--prefix /a/ --from {file} --to deletion --dry-run")
+        for words in ["", " --to deletion"]:
+            assert "1 keys to restore" in store.undo(f"--prefix /a/ --from {file}{words} --dry-run")
         assert f"began with revision {began}" in store.undo(f"--namespace shop --from {target} {QUICKLY}")
         store.undo(f"--prefix /a/ --from {target} --yes")
         assert store.all() == WHOLE_SHOP | {b"/a/k": (b"1", 0), b"k": (b"1", 0)}
@@ -765,8 +788,8 @@ def test_an_interrupted_undo_is_not_finished_with_another_file_of_the_same_name(
             assert undo.stop(signal.SIGINT) == 5
         ended.set()
     (tmp_path / "newer.db").rename(file)
-    said = store.undo(words)
-    assert store.all() == newer and "had another input" in said
+    said = store.undo(words, 6)
+    assert store.all() == newer | {b"/a/0000000": (b"%0100d" % 0, 0)} and "had another input" in said
 
 
 def test_a_plan_that_does_not_fit_into_the_quota_is_refused_before_its_first_write(tmp_path):

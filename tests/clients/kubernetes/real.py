@@ -1,6 +1,7 @@
 """A real kube-apiserver and kube-controller-manager on one member."""
 
 import json
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -34,6 +35,20 @@ class Cluster:
         ran.check_returncode()
         return ran.stdout
 
+    def restart(self) -> None:
+        """Restarts the API server, and then the controllers, whose caches would otherwise lag for half a minute."""
+        for old in self.programs:
+            old.stop(signal.SIGKILL)
+        for number, old in enumerate(self.programs):
+            self.programs[number] = Process(old.args, old.log, cwd=self.home)
+            self.programs[0].until("the API server is ready again", lambda: self.exists("--raw /readyz"))
+
+    def collect_garbage(self) -> None:
+        """Returns once the garbage collector has deleted an object that came after all others."""
+        owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "none", "uid": "none"}
+        self.create("v1", "ConfigMap", {"name": "garbage", "namespace": "default", "ownerReferences": [owner]})
+        eventually("garbage is collected", lambda: "garbage" not in self.kubectl("get cm -n default -o name"))
+
     def exists(self, name: str) -> bool:
         return self.attempt(f"get {name}").returncode == 0
 
@@ -43,7 +58,9 @@ class Cluster:
 
 
 @contextmanager
-def control_plane(home: Path, store_flags: str, elects: bool = False, controllers: str = "*") -> Iterator[Cluster]:
+def control_plane(
+    home: Path, store_flags: str, elects: bool = False, controllers: str = "*", api_flags: str = ""
+) -> Iterator[Cluster]:
     """It has the custom resource Widget. Both programs must still run at the end."""
     port = reserve_port()
     new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
@@ -72,8 +89,10 @@ def control_plane(home: Path, store_flags: str, elects: bool = False, controller
             f"""--etcd-servers=http://127.0.0.1:{cluster.store} --bind-address=127.0.0.1 --secure-port={port}
             --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir=. --client-ca-file=ca.crt
             --authorization-mode=RBAC --service-cluster-ip-range=10.0.0.0/24 --service-account-key-file=ca.crt
-            --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1""",
+            --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1 {api_flags}""",
         )
+        # A test may have restarted them.
+        stack.callback(lambda: [program.stop(signal.SIGKILL) for program in cluster.programs])
         cluster.programs[0].until("the API server starts", lambda: cluster.exists("ns/default"))
         # kube-controller-manager exits if it has to wait for this for 10 s.
         cluster.programs[0].until("the API server is healthy", lambda: cluster.exists("--raw /healthz"))

@@ -47,12 +47,6 @@ class Cluster(real.Cluster):
         line = f"undo --prefix /registry/ --namespace {namespace} --to {revision} --yes"
         print(mechictl(self.store, *line.split()))
 
-    def collect_garbage(self) -> None:
-        """Returns once the garbage collector has deleted an object that came after all others."""
-        owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "none", "uid": "none"}
-        self.create("v1", "ConfigMap", {"name": "garbage", "namespace": "default", "ownerReferences": [owner]})
-        eventually("garbage is collected", lambda: "garbage" not in self.kubectl("get cm -n default -o name"))
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
@@ -242,9 +236,11 @@ def test_undos_that_are_killed_and_compacted_bring_back_owners_and_finalizers(cl
             words = [f"undo --prefix /registry/ --to {cluster.revision()} --yes --pause=1s".split()] * len(names)
             keys = mechictl(cluster.store, "get", "--prefix", "--keys-only", "/registry/").split()
             kinds = {key.removeprefix("/registry/").split("/killed-0/")[0] for key in keys if "/killed-0/" in key}
-            for name in names:
-                cluster.delete_keys(name, [*kinds, "namespaces"])
-            cluster.collect_garbage()
+            # Controllers may replace some objects before admission knows that the namespace is gone.
+            for _ in range(2):
+                for name in names:
+                    cluster.delete_keys(name, [*kinds, "namespaces"])
+                cluster.collect_garbage()
             assert all(pool.map(interrupt, names, words))
             assert mechictl(cluster.store, "compaction", str(cluster.revision()))
             list(pool.map(finish, names, words))

@@ -52,6 +52,7 @@ pytest! {
     traces: "test_traces.py",
     tutorial: "test_tutorial.py",
     undo: "test_undo.py",
+    undo_objects: "test_undo_objects.py",
     version: "test_version.py",
     kubernetes_api: "kubernetes/test_api.py",
     kubernetes_chart: "kubernetes/test_chart.py",
@@ -107,6 +108,7 @@ mod long {
         kubernetes_flood: "kubernetes/test_flood.py",
         kubernetes_owners: "kubernetes/test_owners_long.py",
         kubernetes_real_nodes: "kubernetes/test_real_nodes.py",
+        kubernetes_undo_conflicts: "kubernetes/test_undo_conflicts.py",
         kubernetes_undo_namespace: "kubernetes/test_undo_namespace.py",
     }
 

@@ -96,6 +96,20 @@ pub(crate) const UNDO_DELETION_GAP_MAX: Duration = Duration::from_secs(120);
 /// How many times an undo moves to an earlier state because its key or namespace was already terminating. A deletion
 /// that spans several backups needs one move per backup. At the limit, the undo fails.
 pub(crate) const UNDO_STEPS_BACK_MAX: usize = 32;
+/// The memory for the values that were written while a namespace's objects were deleted. At the limit, the undo fails.
+pub(crate) const UNDO_SERIES_BYTES_MAX: usize = 256 << 20;
+/// How many folders an undo reads to find kube-apiserver's prefix. At the limit, it asks for `--prefix`. It also caches
+/// the answers for that many folders.
+pub(crate) const UNDO_ROOT_PROBES_MAX: usize = 2_000;
+/// How many levels of folders that prefix may have to be found.
+pub(crate) const UNDO_ROOT_DEPTH_MAX: usize = 3;
+/// The size of kube-apiserver's largest bitmap of addresses. An address beyond it is not claimed.
+pub(crate) const UNDO_BITMAP_BITS_MAX: usize = 1 << 20;
+/// How many objects an undo reads back with one run of kubectl.
+pub(crate) const UNDO_API_NAMES_MAX: usize = 100;
+/// How long that run may take, and how much it may print. At either limit, its objects count as unreadable.
+pub(crate) const UNDO_API_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const UNDO_API_BYTES_MAX: u64 = 1 << 30;
 /// The size of the buffer for hashing a snapshot file.
 pub(crate) const HASH_PIECE_BYTES: usize = 1 << 20;
 /// By how much a change's timestamp may precede that of an earlier revision. Beyond that, `undo --to` refuses a time

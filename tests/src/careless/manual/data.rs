@@ -96,9 +96,9 @@ pub(super) fn undo(operator: &mut Operator) -> Result<()> {
     operator.put("/config/limits", b"cpu=4")?;
     let value = br#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"shop","uid":"1"}}"#;
     let revision = operator.put(object, value)?.to_string();
-    operator.run_some("undo.md", ..1, via, &[])?;
-    undo_deletion(operator, "/config/limits", "undo.md", 1, &[("4711", &revision)])?;
-    undo_deletion(operator, object, "undo.md#kubernetes", 0, &[])
+    undo_deletion(operator, object, "undo.md", 0, &[])?;
+    operator.run_some("undo.md#go-back-to-a-moment", ..1, via, &[])?;
+    undo_deletion(operator, "/config/limits", "undo.md#go-back-to-a-moment", 1, &[("4711", &revision)])
 }
 
 /// Turns backups on, with a new target and key, and changes the key. Undoes a deletion from the first backups, and

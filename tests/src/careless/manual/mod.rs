@@ -65,7 +65,7 @@ pub static SCRIPTS: &[Script] = &[
         data::back_up,
         &["continuous-backups.md#turn-them-on", "continuous-backups.md#restore", "undo.md#from-a-backup"],
     ),
-    script("undo", 1..=5, data::undo, &["undo.md", "undo.md#kubernetes"]),
+    script("undo", 1..=5, data::undo, &["undo.md", "undo.md#go-back-to-a-moment"]),
     script(
         "etcd and back",
         3..=3,

@@ -123,12 +123,12 @@ $ mechictl history --prefix /config/ --from /mnt/backups/mechi
         ]);
 
 pub(super) static UNDO: Command =
-    Command::new("undo", "undo [options] <key>", "Gives keys their state of an earlier revision or time", Action::Undo)
+    Command::new("undo", "undo [options] <key>", "Brings back deleted keys, or an earlier state", Action::Undo)
         .long(
             "
-Restores keys that were deleted since, reverts those that were changed, and deletes those that were created. These are
-ordinary writes, which watchers see. It shows them and asks first, and leaves keys alone that change meanwhile.
-Without --to, it finds the last deletion of the key, the prefix or the namespace, and brings back what that has taken.
+Finds the last deletion of the key, the prefix or the namespace, and creates the keys that are missing since. If the
+history is compacted, it reads the cluster's backups. With --to, it also reverts changed keys and deletes new ones, but
+never replaces or deletes an object of Kubernetes. It shows its writes and asks first.
 
 Exit codes: 0 done, 1 nothing was changed, 5 unfinished (repeat it), 6 done, except for the keys listed as left.
 
@@ -144,10 +144,12 @@ $ mechictl undo --prefix /config/ --from backup.db
             text("to", "", "a revision, a time in RFC 3339, a duration ago such as 10m, or the word deletion"),
             FROM,
             text("namespace", "", "only this namespace of Kubernetes and its objects"),
-            switch("only-deleted", "only restore keys that do not exist now"),
+            switch("only-deleted", "with --to, only restore keys that are missing or being deleted"),
             switch("without-leases", "write keys whose lease is gone without one"),
             switch("live-leases", "also change keys that a live lease holds, such as locks"),
             switch("terminating", "also write objects of Kubernetes whose deletion had begun"),
+            bytes("kubeconfig", "", "read objects back with kubectl, if the store cannot prove that they will work"),
+            bytes("save-left", "", "a new file for the objects of Kubernetes that are left, as JSON"),
             switch("dry-run", "show all changes, and write nothing"),
             switch("values", "show values also if the output is no terminal"),
             switch("yes", "do not ask").short('y'),

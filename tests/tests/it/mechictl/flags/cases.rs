@@ -68,6 +68,7 @@ pub(super) const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("ui", "--allow-uid", "clients/test_inspect.py"),
     ("undo", "--all --from --namespace --yes --pause --other-cluster --key-file", "clients/test_undo.py"),
     ("undo", "--only-deleted --without-leases --live-leases --terminating --values", "clients/test_undo.py"),
+    ("undo", "--kubeconfig --save-left", "clients/test_undo_objects.py"),
 ];
 
 /// Flags whose effect no test observes.

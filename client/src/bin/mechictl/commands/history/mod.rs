@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 const UNKNOWN: &str = "unknown";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
-    origin::check_flags(call, &[])?;
+    origin::check_flags(call, &["key-file", "cluster", "backup", "skip-hash-check"])?;
     if call.flags.changed("prefix") || call.flags.changed("from") {
         return print_revisions(call).await;
     }

@@ -1,10 +1,15 @@
-//! The backup that `--from` names: a snapshot file, or continuous backups, which only `mechi backup` can read.
+//! The backup that `--from` or the cluster names: a snapshot file, or continuous backups, which only `mechi backup` can
+//! read.
 
 use crate::call::Call;
 use crate::commands::snapshot::server;
 use crate::exit::{Exit, bad_args};
 use crate::limits::HASH_PIECE_BYTES;
 use crate::output::complain;
+use crate::quoting::shown;
+use crate::session::Session;
+use mechi_client::Kind;
+use mechi_client::proto::mechi::v1::{LoadRequest, inspect_request::Topic};
 use mechi_etcd::database::Database;
 use mechi_etcd::snapshot;
 use ring::digest::{Context, SHA256};
@@ -23,19 +28,22 @@ const PASSED_FLAGS: [&str; 3] = ["key-file", "cluster", "backup"];
 /// The environment variables that select the S3 server, and so determine which bucket an `s3://` URL refers to.
 const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
+const REGION_VARIABLES: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
+
 /// A snapshot file, or the directory or URL of continuous backups.
 pub(crate) struct Origin {
     path: PathBuf,
     /// The path without a password.
     pub(crate) shown: String,
     pub(crate) is_continuous: bool,
+    /// The variables with which the cluster reaches its bucket, unless this process has its own.
+    variables: Vec<(&'static str, String)>,
 }
 
-/// Refuses an empty `--from`, and flags that need `--from` or another kind of backup there. `own_flags` lists further
-/// flags that need `--from`, which only the calling command has.
-pub(crate) fn check_flags(call: &Call, own_flags: &[&str]) -> Result<(), Exit> {
+/// Refuses an empty `--from`, flags that need another kind of backup there, and without it the flags that `need_from`.
+pub(crate) fn check_flags(call: &Call, need_from: &[&str]) -> Result<(), Exit> {
     let (unusable, needed) = match Origin::of(call) {
-        None => ([&PASSED_FLAGS[..], &["skip-hash-check"], own_flags].concat(), "--from"),
+        None => (need_from.to_vec(), "--from"),
         Some(origin) if origin.shown.is_empty() => return Err(bad_args("--from is empty")),
         Some(origin) if origin.is_continuous => (vec!["skip-hash-check"], "a snapshot file in --from"),
         Some(origin) if origin.path.exists() => (PASSED_FLAGS.to_vec(), "a continuous backup in --from"),
@@ -58,7 +66,28 @@ impl Origin {
 
         let path = PathBuf::from(OsStr::from_bytes(call.flags.bytes("from")));
         let shown = mechi_client::without_password(&path.to_string_lossy()).to_string();
-        Some(Self { is_continuous: path.is_dir() || shown.contains("://"), path, shown })
+        Some(Self { is_continuous: path.is_dir() || shown.contains("://"), path, shown, variables: Vec::new() })
+    }
+
+    /// Asks the cluster for its continuous backups; `None` if it names none.
+    pub(crate) async fn of_cluster(session: &Session) -> Option<Self> {
+        let place = match session.client.inspect(Topic::Load(LoadRequest {})).await {
+            Ok(response) => response.load?.backup_place?,
+            Err(error) if error.kind() == Kind::Unimplemented => return None,
+            Err(error) => {
+                complain(&format!("the cluster does not say where its backups are: {}", session.error_message(&error)));
+                return None;
+            }
+        };
+
+        let mut variables = Vec::new();
+        for (names, value) in [(&ENDPOINT_VARIABLES[..], place.endpoint), (&REGION_VARIABLES, place.region)] {
+            if !value.is_empty() && names.iter().all(|name| std::env::var_os(name).is_none()) {
+                variables.push((names[0], value));
+            }
+        }
+        let shown = shown(place.location.as_bytes());
+        Some(Self { path: place.location.into(), shown, is_continuous: true, variables })
     }
 
     /// Opens the snapshot file, and checks it.
@@ -125,7 +154,7 @@ impl Origin {
         take_line: &mut dyn FnMut(&str) -> Result<(), String>,
     ) -> Result<(), String> {
         let mut command = tokio::process::Command::new(server());
-        command.arg("backup").args(words);
+        command.arg("backup").args(words).envs(self.variables.iter().cloned());
         for name in PASSED_FLAGS.into_iter().filter(|name| call.flags.changed(name)) {
             command.arg(OsStr::from_bytes(&[b"--", name.as_bytes(), b"=", call.flags.bytes(name)].concat()));
         }

@@ -13,8 +13,8 @@ use mechi_client::{Keys, Kind};
 use std::ops::RangeInclusive;
 
 /// Returns a revision at which `keys` had the state that they had at the time `wall_ms`. It finds the first change
-/// dated after `wall_ms`, and returns the revision of the change before it.
-pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) -> Result<i64, String> {
+/// dated after `wall_ms`, and returns the revision of the change before it; `None` if that is compacted.
+pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) -> Result<Option<i64>, String> {
     let (search, oldest_page) = search(session, keys, wall_ms).await?;
     let newest = oldest_page.header.unwrap_or_default().revision;
 
@@ -36,21 +36,19 @@ pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) ->
         }
     }
 
-    let compacted = || format!("the history of {} is compacted: take it from a backup, with --from", time(wall_ms));
     let oldest = oldest_page.compact_revision.max(1);
     if oldest > 1 && oldest_page.compact_wall_ms > wall_ms {
-        return Err(compacted());
+        return Ok(None);
     }
 
     match search.before {
-        Some(Stamp { revision, wall_ms: 1.. }) => Ok(revision),
+        Some(Stamp { revision, wall_ms: 1.. }) => Ok(Some(revision)),
         Some(Stamp { revision, .. }) => Err(format!(
             "the time of revision {revision} is unknown, and all later changes of these keys are after {}: give --to a \
              revision",
             time(wall_ms)
         )),
-        None if oldest == 1 || oldest_page.compact_wall_ms > 0 => Ok(oldest),
-        None => Err(compacted()),
+        None => Ok((oldest == 1 || oldest_page.compact_wall_ms > 0).then_some(oldest)),
     }
 }
 

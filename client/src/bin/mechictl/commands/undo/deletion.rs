@@ -10,9 +10,13 @@
 //! - at a long pause between two of these revisions;
 //! - at a revision that deleted one key, if the next revision deleted several. A loop that deletes keys one by one
 //!   would not do that, so these are separate actions.
+//!
+//! The deletion of a container may have begun with its objects. We walk backwards through those without an owner, since
+//! controllers delete the others all the time, and stop at a long pause or at the container's creation. Writes do not
+//! stop this walk; see [`super::series`].
 
-use super::objects::{self, hash};
-use super::plan::Scope;
+use super::objects::{self, Object, hash};
+use super::scope::Scope;
 use crate::commands::history::events::{Event, Past, Span, Values};
 use crate::limits::{UNDO_DELETION_GAP_MAX, UNDO_SEARCHED_CHANGES_MAX};
 use crate::session::Session;
@@ -20,18 +24,18 @@ use bytes::Bytes;
 use std::collections::HashMap;
 
 /// The beginning of a deletion.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Deletion {
     pub(super) revision: i64,
+    /// For a container, the revision at which its own deletion began; otherwise `revision`.
+    pub(super) subject_revision: i64,
     /// The Unix time of `revision` in milliseconds; 0 if unknown.
     pub(super) wall_ms: i64,
-    /// For a prefix: the newest earlier revision that also began to delete keys, but is not part of this deletion.
+    /// For several keys: the newest earlier revision that also began to delete keys, but is not part of this deletion.
     pub(super) earlier: Option<i64>,
-    /// For a prefix: set if the deletion may have begun before the history that we searched. Holds the last revision
-    /// that we have not seen.
+    /// For several keys: set if the deletion may have begun before the history that we searched. Holds the last
+    /// revision that we have not seen.
     pub(super) unseen_until: Option<i64>,
-    /// The search has seen every change from the deletion up to this revision.
-    pub(super) seen_until: i64,
 }
 
 /// What the cluster's history shows of the deletions after a revision.
@@ -43,20 +47,25 @@ pub(super) enum Since {
     Unknown(i64),
 }
 
-/// Finds the last deletion up to revision `until`. If the scope has a *subject*, that is, names a namespace or a single
-/// key, this is the deletion of that subject. Otherwise it is the deletion of any of the scope's keys.
+/// Finds the last deletion up to revision `until`. If the scope has a *subject*, that is, names a container or a single
+/// key, this is the deletion of that subject. Otherwise it is the deletion of any of the scope's keys. Also returns the
+/// last revision that was searched.
 ///
 /// # Errors
 ///
 /// If the history cannot be read, or has a gap after the last deletion that it shows.
-pub(super) async fn find(past: &Past<'_>, scope: &Scope, until: Option<i64>) -> Result<Option<Deletion>, String> {
+pub(super) async fn find(
+    past: &Past<'_>,
+    scope: &Scope,
+    until: Option<i64>,
+) -> Result<(Option<Deletion>, i64), String> {
     let (mut search, mut span) = Search::read(past, scope, until).await?;
     let seen_until = span.until;
 
     // The history is read in spans, one for each backup. Go back to the newest span that contains a deletion.
     while search.last_ending().is_none() {
         if !span.has_older {
-            return Ok(None);
+            return Ok((None, seen_until));
         }
         let gap_end = span.after;
         (search, span) = Search::read(past, scope, Some(gap_end)).await?;
@@ -71,7 +80,7 @@ pub(super) async fn find(past: &Past<'_>, scope: &Scope, until: Option<i64>) -> 
     }
 
     // The deletion may have begun in an older span.
-    let mut deletion = search.finish(span.after, seen_until);
+    let mut deletion = search.finish(span.after);
     while span.has_older && deletion.as_ref().is_some_and(|deletion| deletion.unseen_until.is_some()) {
         let (older, older_span) = Search::read(past, scope, Some(span.after)).await?;
         if older_span.until < span.after {
@@ -81,12 +90,12 @@ pub(super) async fn find(past: &Past<'_>, scope: &Scope, until: Option<i64>) -> 
         let has_endings = !older.endings.is_empty();
         search = older.followed_by(search)?;
         span = older_span;
-        deletion = search.finish(span.after, seen_until);
-        if !has_endings {
+        deletion = search.finish(span.after);
+        if !has_endings && scope.container.is_none() {
             break;
         }
     }
-    Ok(deletion)
+    Ok((deletion, seen_until))
 }
 
 /// Looks in the cluster's history for a deletion after `revision`.
@@ -104,7 +113,7 @@ pub(super) async fn since(session: &Session, scope: &Scope, revision: i64) -> Re
 #[derive(Clone, Copy)]
 enum KeyState {
     /// The key was last written at this revision.
-    Written(i64),
+    Written { revision: i64, has_owner: bool },
     /// Its deletion has begun or is over.
     Ended,
 }
@@ -118,8 +127,8 @@ struct Ending {
     /// The last revision that had written the key; 0 if that is not in the history.
     last_write: i64,
     is_subject: bool,
-    /// Whether it set a `deletionTimestamp`; otherwise it removed the key.
-    is_mark: bool,
+    /// Whether the history shows that the object had an owner.
+    has_owner: bool,
 }
 
 /// A revision that began to delete keys.
@@ -139,11 +148,23 @@ struct Search<'a> {
     /// The state of each key seen so far, by the key's hash.
     key_states: HashMap<u64, KeyState>,
     endings: Vec<Ending>,
+    /// The revisions that wrote the subject while it was not terminating.
+    subject_writes: Vec<i64>,
+    /// The time of the first change, to any key; 0 if unknown.
+    oldest_ms: i64,
 }
 
 impl<'a> Search<'a> {
     fn new(scope: &'a Scope) -> Self {
-        Self { scope, subject: scope.subject(), key_states: HashMap::new(), endings: Vec::new() }
+        let subject = scope.subject();
+        Self {
+            scope,
+            subject,
+            key_states: HashMap::new(),
+            endings: Vec::new(),
+            subject_writes: Vec::new(),
+            oldest_ms: 0,
+        }
     }
 
     /// Reads the newest span of the history up to `until`, and collects its endings.
@@ -154,20 +175,30 @@ impl<'a> Search<'a> {
     }
 
     fn add(&mut self, Event { revision, wall_ms, key, value, .. }: Event) -> Result<(), String> {
+        if self.oldest_ms == 0 {
+            self.oldest_ms = wall_ms;
+        }
+
         let is_subject = self.subject.as_ref() == Some(&key);
-        let is_inside = self.scope.namespace.as_ref().is_none_or(|name| objects::folder(&key) == name.as_bytes());
         // Ignore Kubernetes' Event objects. They expire all the time, and would hide the deletion that the user means.
-        let is_relevant = is_subject || is_inside && !objects::is_event(&key, &[]);
+        let is_relevant = is_subject || self.scope.covers(&key) && !objects::is_event(&key, &[]);
         if !is_relevant {
             return Ok(());
         }
         self.check_limit()?;
 
         let key_hash = hash(&key);
-        if value.as_ref().is_some_and(|value| !objects::is_terminating(value)) {
-            self.key_states.insert(key_hash, KeyState::Written(revision));
-        } else {
-            self.end(Ending { revision, wall_ms, key_hash, last_write: 0, is_subject, is_mark: value.is_some() });
+        let object = value.as_deref().and_then(Object::read);
+        let has_owner = object.as_ref().is_some_and(|object| !object.owners.is_empty());
+        let is_mark = object.is_some_and(|object| object.is_terminating);
+        if value.is_none() || is_mark {
+            self.end(Ending { revision, wall_ms, key_hash, last_write: 0, is_subject, has_owner });
+            return Ok(());
+        }
+
+        self.key_states.insert(key_hash, KeyState::Written { revision, has_owner });
+        if is_subject {
+            self.subject_writes.push(revision);
         }
         Ok(())
     }
@@ -176,17 +207,25 @@ impl<'a> Search<'a> {
     fn end(&mut self, ending: Ending) {
         match self.key_states.insert(ending.key_hash, KeyState::Ended) {
             Some(KeyState::Ended) => {}
-            Some(KeyState::Written(last_write)) => self.endings.push(Ending { last_write, ..ending }),
+            Some(KeyState::Written { revision, has_owner }) => {
+                self.endings.push(Ending { last_write: revision, has_owner, ..ending });
+            }
             None => self.endings.push(ending),
         }
     }
 
     /// Appends the endings of the span that follows this one without a gap.
     fn followed_by(mut self, newer: Self) -> Result<Self, String> {
+        self.subject_writes.extend(newer.subject_writes);
+        if self.oldest_ms == 0 {
+            self.oldest_ms = newer.oldest_ms;
+        }
+
         for ending in newer.endings {
             self.check_limit()?;
             if ending.last_write > 0 {
-                self.key_states.insert(ending.key_hash, KeyState::Written(ending.last_write));
+                let written = KeyState::Written { revision: ending.last_write, has_owner: ending.has_owner };
+                self.key_states.insert(ending.key_hash, written);
             }
             self.end(ending);
         }
@@ -194,7 +233,7 @@ impl<'a> Search<'a> {
     }
 
     fn check_limit(&self) -> Result<(), String> {
-        if self.key_states.len().max(self.endings.len()) >= UNDO_SEARCHED_CHANGES_MAX {
+        if self.key_states.len().max(self.endings.len()).max(self.subject_writes.len()) >= UNDO_SEARCHED_CHANGES_MAX {
             return Err(format!("more than {UNDO_SEARCHED_CHANGES_MAX} keys have changed: name fewer, or give --to"));
         }
         Ok(())
@@ -205,17 +244,13 @@ impl<'a> Search<'a> {
         self.endings.iter().rfind(|ending| ending.is_subject || self.subject.is_none())
     }
 
-    /// Determines the last deletion from the collected endings. The search has covered the revisions `(after,
-    /// seen_until]`.
-    fn finish(&self, after: i64, seen_until: i64) -> Option<Deletion> {
+    /// Determines the last deletion from the collected endings. The search has covered the revisions above `after`.
+    fn finish(&self, after: i64) -> Option<Deletion> {
         let last = self.last_ending()?;
-        if last.is_subject && last.is_mark {
-            let Ending { revision, wall_ms, .. } = *last;
-            return Some(Deletion { revision, wall_ms, earlier: None, unseen_until: None, seen_until });
+        if self.scope.whole_container().is_some() {
+            return Some(self.finish_container(last, after));
         }
 
-        // Walk back to the start of the deletion. This also applies to a namespace without a `deletionTimestamp`: a
-        // client may have removed its objects' keys directly, and the namespace's own key last.
         let steps = self.steps(last.revision);
         let mut first = steps.len() - 1;
         let mut last_write = steps[first].last_write;
@@ -225,10 +260,35 @@ impl<'a> Search<'a> {
         }
 
         let Step { revision, wall_ms, .. } = steps[first];
-        let is_one_key = self.scope.keys.end.is_empty();
+        let is_one_key = self.scope.is_one_key();
         let earlier = first.checked_sub(1).filter(|_| !is_one_key).map(|position| steps[position].revision);
         let may_have_begun_earlier = !is_one_key && first == 0 && last_write == 0 && after > 1;
-        Some(Deletion { revision, wall_ms, earlier, unseen_until: may_have_begun_earlier.then_some(after), seen_until })
+        let unseen_until = may_have_begun_earlier.then_some(after);
+        Some(Deletion { revision, subject_revision: revision, wall_ms, earlier, unseen_until })
+    }
+
+    /// Walks back from the container's `own` ending.
+    fn finish_container(&self, own: &Ending, after: i64) -> Deletion {
+        let predecessor = self.endings.iter().rfind(|ending| ending.is_subject && ending.revision < own.revision);
+        let created = predecessor.and_then(|ended| self.subject_writes.iter().find(|write| **write > ended.revision));
+        let lifetime = created.map_or(0, |created| created + 1)..own.revision;
+
+        let mut first = own;
+        let mut earlier = None;
+        for ending in
+            self.endings.iter().rev().filter(|ending| lifetime.contains(&ending.revision) && !ending.has_owner)
+        {
+            if is_long_pause(ending.wall_ms, first.wall_ms) {
+                earlier = Some(ending.revision);
+                break;
+            }
+            first = ending;
+        }
+
+        let has_seen_beginning = created.is_some() || earlier.is_some() || is_long_pause(self.oldest_ms, first.wall_ms);
+        let unseen_until = (!has_seen_beginning && after > 1).then_some(after);
+        let Ending { revision, wall_ms, .. } = *first;
+        Deletion { revision, subject_revision: own.revision, wall_ms, earlier, unseen_until }
     }
 
     /// The endings up to a revision, grouped by their revisions.
@@ -248,23 +308,29 @@ impl Step {
     /// Whether this step belongs to the same deletion as the `next` step. `last_write` is the revision of the latest
     /// write to the keys that `next` and the later steps delete.
     fn is_same_deletion_as(&self, next: &Self, last_write: i64) -> bool {
-        let is_long_ago = self.wall_ms > 0 && next.wall_ms - self.wall_ms > UNDO_DELETION_GAP_MAX.as_millis() as i64;
         let is_separate_action = self.keys == 1 && next.keys > 1;
-        self.revision > last_write && !is_long_ago && !is_separate_action
+        self.revision > last_write && !is_long_pause(self.wall_ms, next.wall_ms) && !is_separate_action
     }
+}
+
+/// Whether two changes are known to be too far apart for one deletion.
+fn is_long_pause(earlier_ms: i64, later_ms: i64) -> bool {
+    earlier_ms > 0 && later_ms - earlier_ms > UNDO_DELETION_GAP_MAX.as_millis() as i64
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::scope::Container;
     use super::*;
     use mechi_client::Keys;
 
     /// The revision at which the last deletion began. The words of `script` are the revisions 2, 3, ...: `+` writes the
-    /// keys that follow it, `~` makes them terminate, `-` removes them, and `z` waits an hour. `N` is the namespace.
+    /// keys that follow it, `~` makes them terminate, `-` removes them, and `z` waits an hour. `*` writes them with
+    /// an owner. `N` is the namespace.
     fn begin(script: &str, namespace: Option<&str>) -> Option<i64> {
         let scope = Scope {
             keys: Keys::prefix("/registry/"),
-            namespace: namespace.map(str::to_owned),
+            container: namespace.map(|name| Container::namespace(b"/registry/".to_vec(), name)),
             only_deleted: false,
             without_leases: false,
             live_leases: false,
@@ -277,6 +343,7 @@ mod tests {
             let (action, names) = word.split_at(1);
             let value = match action {
                 "+" => Some(r#"{"kind":"K","metadata":{"uid":"u"}}"#),
+                "*" => Some(r#"{"kind":"K","metadata":{"uid":"u","ownerReferences":[{"uid":"o"}]}}"#),
                 "~" => Some(r#"{"kind":"K","metadata":{"uid":"u","deletionTimestamp":"now"}}"#),
                 _ => None,
             };
@@ -289,7 +356,7 @@ mod tests {
                     .unwrap();
             }
         }
-        search.finish(1, i64::MAX).map(|deletion| deletion.revision)
+        search.finish(1).map(|deletion| deletion.revision)
     }
 
     #[test]
@@ -304,10 +371,13 @@ mod tests {
     }
 
     #[test]
-    fn the_deletion_of_a_namespace_begins_with_its_timestamp() {
+    fn the_deletion_of_a_namespace_begins_with_its_timestamp_or_with_the_objects_just_before() {
         let begin = |script| begin(script, Some("shop"));
         assert_eq!(begin("+Nab -a"), None);
-        assert_eq!(begin("+Nab -a ~N +b -b ~N -N"), Some(4));
+        assert_eq!(begin("+Nab -a z ~N +b -b ~N -N"), Some(5));
+        assert_eq!(begin("+Nabc -a +b -b -c ~N -N"), Some(3), "a chart is uninstalled while controllers write");
+        assert_eq!(begin("+N *a -a ~N"), Some(5), "a controller has replaced a pod");
+        assert_eq!(begin("+Na ~N -a -N +N ~N"), Some(7), "the objects of its predecessor are not its own");
         assert_eq!(begin("+Na ~N -a -N ~N -N"), Some(3), "it was brought back while terminating");
         assert_eq!(begin("+N ~N -N +N ~N"), Some(6));
         assert_eq!(begin("+Nab -a -b -N"), Some(3), "its keys were removed directly");

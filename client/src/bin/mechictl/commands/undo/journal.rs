@@ -7,7 +7,7 @@
 //! is renamed to its final name only once the plan is complete and synced, so only the last `Settled` can be torn. A
 //! lock on the file keeps a second process from running the same undo.
 
-use super::plan::{Plan, read_record, write_record};
+use super::plan::{Change, Plan, read_record, write_record};
 use super::report::Report;
 use super::{To, Wanted};
 use crate::call::Call;
@@ -48,6 +48,17 @@ pub(super) struct Head {
     input: Vec<u8>,
     /// Whether the command chose the old state itself, by searching for the last deletion.
     #[prost(bool, tag = "8")]
+    pub(super) is_found_by_search: bool,
+    /// See [`super::old::Old::shared_until`].
+    #[prost(int64, tag = "9")]
+    pub(super) shared_until: i64,
+}
+
+/// What a journal records of the old state.
+#[derive(Clone, Copy)]
+pub(super) struct Basis {
+    pub(super) revision: i64,
+    pub(super) shared_until: i64,
     pub(super) is_found_by_search: bool,
 }
 
@@ -90,7 +101,6 @@ impl Identity {
         let flags = &call.flags;
         let keys = &wanted.scope.keys;
 
-        // Do not change the hashed text, or the journals of earlier releases will no longer be found.
         let option_names = ["namespace", "only-deleted", "without-leases", "live-leases", "backup"];
         let options = option_names.map(|name| flags.printed(name));
         let text = format!("{:?}", (header.cluster_id, &keys.key[..], &keys.end[..], flags.bytes("from"), options));
@@ -166,6 +176,18 @@ fn write_plan(file: &mut File, head: &Head, plan: &mut Plan) -> io::Result<()> {
     file.sync_all()
 }
 
+fn read_plan(reader: &mut BufReader<File>, changes: u64, report: &mut Report) -> io::Result<Plan> {
+    let mut plan = Plan::new().map_err(io::Error::other)?;
+    for _ in 0..changes {
+        let change: Change = read_record(reader)?;
+        if !change.is_kept {
+            report.count(&change);
+        }
+        plan.add(&change).map_err(io::Error::other)?;
+    }
+    Ok(plan)
+}
+
 /// Reads and sums up the records after the plan. Cuts off the last one if a kill has torn it.
 fn read_progress(reader: &mut BufReader<File>, file: &File) -> io::Result<Settled> {
     let mut progress = Settled::default();
@@ -183,12 +205,11 @@ fn read_progress(reader: &mut BufReader<File>, file: &File) -> io::Result<Settle
 impl Journal {
     /// Saves a plan before its first write, in the first folder in which that succeeds.
     ///
-    /// The plan goes back to `revision`, was made at the cluster's revision `planned_at`, and skips `left` keys that
-    /// differ from the old state.
+    /// The plan was made at the cluster's revision `planned_at`, and skips `left` keys that differ from the old state.
     pub(super) fn begin(
         call: &Call,
         identity: Identity,
-        revision: i64,
+        Basis { revision, shared_until, is_found_by_search }: Basis,
         planned_at: i64,
         plan: &mut Plan,
         left: u64,
@@ -202,7 +223,8 @@ impl Journal {
             changes: plan.changes,
             left,
             input,
-            is_found_by_search: plan.is_found_by_search,
+            is_found_by_search,
+            shared_until,
         };
 
         let mut failures = Vec::new();
@@ -286,7 +308,7 @@ impl Journal {
         }
 
         let file = lock(file)?;
-        let plan = Plan::load(&mut reader, head.changes, report)?;
+        let plan = read_plan(&mut reader, head.changes, report)?;
         report.left_before(head.left);
         let earlier = read_progress(&mut reader, &file)?;
         Ok(Some((Self { path: path.to_owned(), head, file, earlier: Some(earlier) }, plan)))

@@ -5,22 +5,34 @@
 //! changed since the comparison. The plan is saved before the first write, so that the same command can finish an undo
 //! that was interrupted.
 //!
-//! In reading order: `source` and `file` (the old and the present keys), `old` and `deletion` (which old state), `plan`
-//! (the difference), `quotas` and `room` (whether it fits), `report` (the output), `journal` (resuming an interrupted
-//! undo), `write` (guarded transactions), `objects`, `namespaces` and `order` (what Kubernetes needs).
+//! In reading order:
+//! - which keys: `scope`, and `layout` for those of Kubernetes;
+//! - which old state: `old`, `deletion` and `series`, read through `source` and `file`;
+//! - the difference: `planner` and `plan`, and whether it fits: `quotas` and `room`;
+//! - what Kubernetes forbids: `namespaces` and `conflicts`, with `objects`, `encodings`, `addresses` and `read_back`;
+//! - the writes: `order`, `verify`, `write` (guarded transactions) and `journal` (resuming); the output: `report`.
 
+mod addresses;
+mod conflicts;
 mod deletion;
+mod encodings;
 mod file;
 mod journal;
+mod layout;
 mod namespaces;
 mod objects;
 mod old;
 mod order;
 mod plan;
+mod planner;
 mod quotas;
+mod read_back;
 mod report;
 mod room;
+mod scope;
+mod series;
 mod source;
+mod verify;
 mod write;
 
 use super::history;
@@ -30,31 +42,39 @@ use crate::exit::{ERROR, Exit, INCOMPLETE, INTERRUPTED, bad_args};
 use crate::limits::{LINE_BYTES_MAX, UNDO_MESSAGE_BYTES_MAX};
 use crate::output::complain;
 use crate::printers::Format;
+use crate::quoting::shown;
 use crate::session::{Session, etcdctl_message};
 use deletion::Since;
-use journal::{Identity, Journal};
-use mechi_client::pb::RangeResponse;
+use journal::{Basis, Identity, Journal};
+use layout::{DEFINITIONS, NAMESPACES};
+use mechi_client::pb::ResponseHeader;
 use mechi_client::{Client, Delete, Get, Keys, Kind, Txn};
 use mechi_text::moment::{self, Moment};
-use namespaces::KUBERNETES_PREFIX;
-use old::Chooser;
-use plan::{Goal, Plan, Scope};
+use old::Goal;
+use plan::Plan;
+use read_back::Api;
 use report::Report;
+use scope::Scope;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::File;
 use std::io::{BufRead, IsTerminal, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use tokio::signal::unix::{SignalKind, signal};
+use verify::Verifier;
 
 /// What the command line asks for.
 struct Wanted {
     scope: Scope,
     to: To,
+    api: Option<Api>,
 }
 
 /// Which old state the command line asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum To {
     Moment(Moment),
-    /// The newest state in the backup.
-    Newest,
     /// The state just before the last deletion began.
     Deletion,
 }
@@ -63,7 +83,7 @@ enum To {
 const TO_DELETION: &str = "deletion";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
-    let wanted = wanted(call)?;
+    let mut wanted = wanted(call)?;
     let mut session = Session::open(call).await?;
     let is_json = match session.printer.format {
         Format::Simple => false,
@@ -72,37 +92,58 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     };
     let is_dry_run = call.flags.on("dry-run");
 
-    // Raise the client's limits on message sizes, so that only the server's limit restricts the values that we can
-    // restore.
+    // By default, only the server's limit restricts the values that we can restore.
     let mut config = session.client.config().clone();
-    config.send_bytes_max = UNDO_MESSAGE_BYTES_MAX;
-    config.receive_bytes_max = UNDO_MESSAGE_BYTES_MAX;
+    if call.flags.number("max-request-bytes") == 0 {
+        config.send_bytes_max = UNDO_MESSAGE_BYTES_MAX;
+    }
+    if call.flags.number("max-recv-bytes") == 0 {
+        config.receive_bytes_max = UNDO_MESSAGE_BYTES_MAX;
+    }
     session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, etcdctl_message(&error)))?;
 
     // A file or a pipe may be a log, which no secret must reach.
     let shows_values = call.flags.on("values") || std::io::IsTerminal::is_terminal(&std::io::stdout());
-    let mut report = Report::new(is_json, is_dry_run, shows_values);
-    let prepared = until_signal(prepare(call, &session, &wanted, &mut report))
+    let mut report = Report::new(is_json, is_dry_run, shows_values, create_saved(call)?);
+    let prepared = until_signal(prepare(call, &session, &mut wanted, &mut report))
         .await
         .map_err(|why| Exit::new(ERROR, format!("{why}\nNothing was changed.")))?;
     if let Some((journal, plan)) = prepared {
-        execute(call, &session, &wanted.scope, journal, plan, &mut report).await?;
+        execute(call, &session, &wanted, journal, plan, &mut report).await?;
     }
 
     if report.has_left_keys() && !is_dry_run { Err(Exit::silent(INCOMPLETE)) } else { Ok(()) }
+}
+
+/// Creates the file of `--save-left`. Only its owner may read it, since objects may hold secrets.
+fn create_saved(call: &Call) -> Result<Option<File>, Exit> {
+    if !call.flags.changed("save-left") {
+        return Ok(None);
+    }
+
+    let path = call.flags.bytes("save-left");
+    let created = File::options().write(true).create_new(true).mode(0o600).open(OsStr::from_bytes(path));
+    created.map(Some).map_err(|error| Exit::new(ERROR, format!("--save-left: create {}: {error}", shown(path))))
 }
 
 /// Writes the plan's changes to the cluster. Removes the journal only if the undo finishes.
 async fn execute(
     call: &Call,
     session: &Session,
-    scope: &Scope,
+    wanted: &Wanted,
     mut journal: Journal,
     mut plan: Plan,
     report: &mut Report,
 ) -> Result<(), Exit> {
     let pause = call.flags.duration("pause");
-    let written = until_signal(order::write(session, &mut plan, scope, pause, report, &mut journal)).await;
+    let verifier = Verifier {
+        session,
+        api: wanted.api.as_ref(),
+        shared_until: journal.head.shared_until,
+        is_resumed: journal.earlier.is_some(),
+    };
+    let written =
+        until_signal(order::write(verifier, &mut plan, &wanted.scope.keys, pause, report, &mut journal)).await;
     report.outcome(written.is_ok());
 
     if let Err(why) = written {
@@ -122,12 +163,16 @@ async fn execute(
 fn wanted(call: &Call) -> Result<Wanted, Exit> {
     let flags = &call.flags;
     let keys = wanted_keys(call)?;
-    for name in ["to", "namespace"] {
-        if flags.changed(name) && flags.text(name).is_empty() {
+    for name in ["to", "namespace", "kubeconfig", "save-left"] {
+        if flags.changed(name) && flags.printed(name).is_empty() {
             return Err(bad_args(format!("--{name} is empty")));
         }
     }
-    origin::check_flags(call, &["other-cluster"])?;
+    if flags.text("namespace").contains('/') {
+        return Err(bad_args("--namespace takes a name, which has no slash"));
+    }
+    // `--key-file` is also for the cluster's own backups, which are read without `--from`.
+    origin::check_flags(call, &["cluster", "backup", "skip-hash-check", "other-cluster"])?;
     let to = wanted_state(call)?;
 
     let must_ask = !flags.on("yes") && !flags.on("dry-run");
@@ -137,26 +182,31 @@ fn wanted(call: &Call) -> Result<Wanted, Exit> {
 
     let scope = Scope {
         keys,
-        namespace: flags.changed("namespace").then(|| flags.text("namespace").to_owned()),
+        container: None,
         only_deleted: flags.on("only-deleted"),
         without_leases: flags.on("without-leases"),
         live_leases: flags.on("live-leases"),
         terminating: flags.on("terminating"),
     };
 
-    if to == To::Deletion && scope.is_everything() {
+    if to == To::Deletion && scope.is_everything() && !flags.changed("namespace") && !names_snapshot(call) {
         return Err(bad_args(
             "undo needs --to REVISION|TIME, or what was lost: a key, its --prefix or its --namespace",
         ));
     }
-    Ok(Wanted { scope, to })
+    Ok(Wanted { scope, to, api: Api::of(call) })
+}
+
+/// Whether the command line names a state by a snapshot alone.
+fn names_snapshot(call: &Call) -> bool {
+    !call.flags.changed("to") && Origin::of(call).is_some_and(|origin| !origin.is_continuous)
 }
 
 fn wanted_keys(call: &Call) -> Result<Keys, Exit> {
     match (call.flags.on("all"), history::keys(call)?) {
         (true, None) => Ok(Keys::all()),
         (true, Some(_)) => Err(bad_args("--all excludes a key and --prefix")),
-        (false, None) if call.flags.changed("namespace") => Ok(Keys::prefix(KUBERNETES_PREFIX)),
+        (false, None) if call.flags.changed("namespace") => Ok(Keys::all()),
         (false, None) => Err(bad_args("undo needs --prefix PREFIX, a key, --namespace NAME, or --all")),
         // An empty prefix may come from a shell variable that is not set.
         (false, Some(keys)) if keys == Keys::all() => {
@@ -170,7 +220,6 @@ fn wanted_keys(call: &Call) -> Result<Keys, Exit> {
 fn wanted_state(call: &Call) -> Result<To, Exit> {
     let now_ms = jiff::Timestamp::now().as_millisecond();
     let to = match call.flags.text("to") {
-        "" if call.flags.changed("from") => To::Newest,
         "" | TO_DELETION => To::Deletion,
         text => To::Moment(moment::parse(text, now_ms).map_err(|why| bad_args(format!("--to: {why}")))?),
     };
@@ -188,9 +237,12 @@ fn wanted_state(call: &Call) -> Result<To, Exit> {
 async fn prepare(
     call: &Call,
     session: &Session,
-    wanted: &Wanted,
+    wanted: &mut Wanted,
     report: &mut Report,
 ) -> Result<Option<(Journal, Plan)>, String> {
+    let namespace = call.flags.changed("namespace").then(|| call.flags.text("namespace"));
+    wanted.scope.find_container(session, namespace).await?;
+
     let present = session.client.get_with(Get::keys(wanted.scope.keys.clone()).count_only()).await;
     let present = present.map_err(|error| format!("read the keys: {}", session.error_message(&error)))?;
     let header = present.header.unwrap_or_default();
@@ -198,17 +250,19 @@ async fn prepare(
     let identity = Identity::new(call, wanted, &header, origin.as_ref())?;
 
     // Skip the checks for space and quotas when resuming: they would double-count the changes that are already written.
-    if let Some((journal, plan)) = Journal::find(call, &identity, wanted, &header, report)? {
+    if let Some((journal, mut plan)) = Journal::find(call, &identity, wanted, &header, report)? {
         check_still_last(session, wanted, &journal).await?;
+        check_api(session, wanted.api.as_ref(), &mut plan).await?;
         announce_resumption(&journal);
-        report.plan(journal.head.revision, header.revision);
+        report.plan(journal.head.revision, header.revision, Goal::State);
 
         let is_approved = approve(call, session, &wanted.scope.keys, report).await?;
         return Ok(is_approved.then_some((journal, plan)));
     }
 
-    let (mut plan, old_revision) = compare(call, session, origin.as_ref(), wanted, &present, report).await?;
+    let (mut plan, basis) = compare(call, session, origin.as_ref(), wanted, &header, report).await?;
     if report.changes() > 0 {
+        check_api(session, wanted.api.as_ref(), &mut plan).await?;
         room::check(session, &mut plan).await?;
         quotas::check(session, &mut plan).await?;
     }
@@ -216,8 +270,25 @@ async fn prepare(
         return Ok(None);
     }
 
-    let journal = Journal::begin(call, identity, old_revision, header.revision, &mut plan, report.left)?;
+    let journal = Journal::begin(call, identity, basis, header.revision, &mut plan, report.left)?;
     Ok(Some((journal, plan)))
+}
+
+/// Checks that the plan's objects can be read back, and that `--kubeconfig` names their cluster.
+async fn check_api(session: &Session, api: Option<&Api>, plan: &mut Plan) -> Result<(), String> {
+    let Some(api) = api else {
+        let refusal = "the unfinished undo reads objects back through the API: give its --kubeconfig again";
+        return if plan.has_unverified { Err(refusal.to_owned()) } else { Ok(()) };
+    };
+
+    let mut roots = BTreeSet::new();
+    for change in plan.read()? {
+        roots.extend(change?.place().map(|place| place.root.to_vec()));
+    }
+    for root in roots {
+        api.check_serves(session, &root).await?;
+    }
+    Ok(())
 }
 
 fn announce_resumption(journal: &Journal) {
@@ -272,18 +343,16 @@ async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal)
     ))
 }
 
-/// Makes the plan and shows it. Also returns the revision of the old state. `present` is the response to a count of the
-/// present keys.
+/// Makes the plan and shows it. `header` is of a recent response of the cluster.
 async fn compare(
     call: &Call,
     session: &Session,
     origin: Option<&Origin>,
     wanted: &Wanted,
-    present: &RangeResponse,
+    header: &ResponseHeader,
     report: &mut Report,
-) -> Result<(Plan, i64), String> {
+) -> Result<(Plan, Basis), String> {
     let scope = &wanted.scope;
-    let header = present.header.unwrap_or_default();
     if origin.is_none()
         && let To::Moment(Moment::Revision(revision)) = wanted.to
         && revision > header.revision
@@ -291,42 +360,36 @@ async fn compare(
         return Err(format!("revision {revision} is in the future: the cluster is at {}", header.revision));
     }
 
-    let chooser = Chooser { call, session, scope, origin, header: &header };
-    let (old, goal) = chooser.choose(wanted.to).await?;
-    let old_revision = old.revision();
+    let old = old::choose(call, session, scope, origin, header, wanted.to).await?;
+    let goal = old.goal;
+    let basis =
+        Basis { revision: old.revision(), shared_until: old.shared_until, is_found_by_search: old.deletion.is_some() };
 
-    let plan = Plan::make(session, old, scope, goal, report).await?;
-    report.is_about_lost_keys = goal == Goal::LostKeys;
-    report.plan(old_revision, header.revision);
-
-    if report.changes() == 0 && goal == Goal::State {
-        explain_empty_plan(wanted, &plan, present.count, report);
-    }
-    warn_about_kubernetes(&scope.keys, &plan);
-    Ok((plan, old_revision))
+    let mut plan = planner::plan(session, wanted.api.as_ref(), old, scope, report).await?;
+    report.plan(basis.revision, header.revision, goal);
+    warn_about_kubernetes(scope, &mut plan)?;
+    Ok((plan, basis))
 }
 
-/// If a plan has no changes, tells the user what their mistake probably is.
-fn explain_empty_plan(wanted: &Wanted, plan: &Plan, present_count: i64, report: &Report) {
-    let scope = &wanted.scope;
-    if wanted.to == To::Newest && !scope.is_everything() {
-        complain(&format!("the backup's newest state has no more: --to={TO_DELETION} searches it for deleted keys"));
-    }
+/// Warns if the plan restores a container without its objects, or has values of Kubernetes that we cannot decode.
+fn warn_about_kubernetes(scope: &Scope, plan: &mut Plan) -> Result<(), String> {
+    let mut warnings = BTreeSet::new();
+    if scope.container.is_none() && !scope.is_everything() && plan.has_objects {
+        for change in plan.read()? {
+            let change = change?;
+            let Some(place) = change.place().filter(|_| change.is_returning) else { continue };
 
-    if scope.keys.end.is_empty() {
-        complain("only this one key was compared: for all keys that begin with it, add --prefix");
-    } else if present_count == 0 && !report.has_left_keys() {
-        complain("no key was found under this prefix or range: check its spelling");
-    } else if scope.namespace.is_some() && !plan.has_namespace {
-        complain("no key of this namespace was found: check its spelling");
+            let has_all_resources = place.root.starts_with(&scope.keys.key) && !scope.is_one_key();
+            warnings.extend(match place.resource {
+                _ if has_all_resources => None,
+                NAMESPACES => Some("this is only the namespace itself: --namespace brings it back with its objects"),
+                DEFINITIONS => Some("these are only definitions: the key of one brings it back with its objects"),
+                _ => None,
+            });
+        }
     }
-}
-
-/// Warns if the plan restores a namespace without its objects, or contains Kubernetes values that we cannot decode.
-fn warn_about_kubernetes(keys: &Keys, plan: &Plan) {
-    let is_namespace_key = keys.end.is_empty() && objects::folder(&keys.key) == b"namespaces";
-    if is_namespace_key && plan.has_objects {
-        complain("this key is only the namespace itself: --namespace brings it back with its objects");
+    for warning in warnings {
+        complain(warning);
     }
 
     if plan.opaque > 0 {
@@ -336,6 +399,7 @@ fn warn_about_kubernetes(keys: &Keys, plan: &Plan) {
             plan.opaque
         ));
     }
+    Ok(())
 }
 
 async fn confirm(changes: u64) -> Result<(), String> {

@@ -3,7 +3,9 @@
 //! Only an undo of the whole namespace can restore such objects, since it tracks all of them and restores the
 //! Namespace object too.
 
+use super::layout::{NAMESPACES, Place};
 use super::objects;
+use super::plan::Change;
 use super::source::retried;
 use crate::commands::history::contains;
 use crate::limits::UNDO_OWNERSHIPS_MAX;
@@ -13,9 +15,6 @@ use crate::session::Session;
 use mechi_client::{Keys, Kind};
 use std::collections::{BTreeSet, HashSet};
 
-/// Where kube-apiserver keeps its objects by default.
-pub(super) const KUBERNETES_PREFIX: &str = "/registry/";
-
 /// What a plan has shown about namespaces.
 #[derive(Default)]
 pub(super) struct Namespaces {
@@ -23,7 +22,7 @@ pub(super) struct Namespaces {
     terminating: Vec<Vec<u8>>,
     /// The hashed names of the namespaces that the plan restores, or into which it restores an object.
     affected: HashSet<u64>,
-    /// The possible keys of affected namespaces, if they lie outside of the selection. The plan has not read these.
+    /// The keys of affected namespaces, if they lie outside of the selection. The plan has not read these.
     unselected_keys: BTreeSet<Vec<u8>>,
 }
 
@@ -35,25 +34,18 @@ impl Namespaces {
         }
     }
 
-    /// Notes that the plan restores the Namespace object at `key`.
-    pub(super) fn add_returning_namespace(&mut self, key: &[u8]) {
-        self.affected.insert(objects::hash(objects::name(key)));
-    }
+    /// Notes the namespace that `change` restores, or into which it restores an object.
+    pub(super) fn add_returning(&mut self, change: &Change, selection: &Keys) -> Result<(), String> {
+        let Some(place) = change.place() else { return Ok(()) };
+        let name = if place.resource == NAMESPACES { place.name } else { place.namespace };
+        if name.is_empty() {
+            return Ok(());
+        }
 
-    /// Notes that the plan restores the object at `key` into `namespace`.
-    pub(super) fn add_returning_object(
-        &mut self,
-        key: &[u8],
-        namespace: &[u8],
-        selection: &Keys,
-    ) -> Result<(), String> {
-        self.affected.insert(objects::hash(namespace));
-
-        for prefix in possible_prefixes(key) {
-            let namespace_key = [prefix, b"namespaces/", namespace].concat();
-            if !contains(selection, &namespace_key) {
-                self.unselected_keys.insert(namespace_key);
-            }
+        self.affected.insert(objects::hash(name));
+        let namespace_key = Place { resource: NAMESPACES, namespace: b"", name, ..place }.key();
+        if !contains(selection, &namespace_key) {
+            self.unselected_keys.insert(namespace_key.to_vec());
         }
 
         if self.affected.len().max(self.unselected_keys.len()) > UNDO_OWNERSHIPS_MAX {
@@ -94,15 +86,4 @@ impl Namespaces {
         }
         Ok(())
     }
-}
-
-/// The values of kube-apiserver's `--etcd-prefix` that may have given a namespaced object this key. Each ends with `/`.
-fn possible_prefixes(key: &[u8]) -> Vec<&[u8]> {
-    if key.starts_with(KUBERNETES_PREFIX.as_bytes()) {
-        return vec![KUBERNETES_PREFIX.as_bytes()];
-    }
-
-    // The prefix is followed by `RESOURCE/NAMESPACE/NAME`, or by `GROUP/RESOURCE/NAMESPACE/NAME`.
-    let slashes_from_end = (0..key.len()).rev().filter(|position| key[*position] == b'/');
-    slashes_from_end.skip(2).take(2).map(|position| &key[..=position]).collect()
 }

@@ -10,6 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 // The numbers of fields in Kubernetes' protobuf. A stored value is an envelope with the object's type and its bytes.
 const ENVELOPE_TYPE: u32 = 1;
 const ENVELOPE_OBJECT: u32 = 2;
+const TYPE_API_VERSION: u32 = 1;
 const TYPE_KIND: u32 = 2;
 const OBJECT_METADATA: u32 = 1;
 const METADATA_NAMESPACE: u32 = 3;
@@ -17,10 +18,15 @@ const METADATA_UID: u32 = 5;
 const METADATA_DELETION_TIMESTAMP: u32 = 9;
 const METADATA_OWNERS: u32 = 13;
 const OWNER_UID: u32 = 4;
+const KMS_KEY_ID: u32 = 2;
+
+/// The beginning of an encrypted value. The provider, its version and the key's name follow, each with a colon.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// What an undo needs to know of an object. Its uid and those of its owners are hashed, to save memory.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Object {
+    pub(super) api_version: String,
     pub(super) kind: String,
     pub(super) namespace: Vec<u8>,
     pub(super) uid: u64,
@@ -47,17 +53,25 @@ impl Object {
         stored.uid == self.uid && !has_begun_terminating
     }
 
+    /// Whether `record` holds this object, and that is terminating.
+    pub(super) fn is_terminating_in(&self, record: &KeyValue) -> bool {
+        Self::read(&record.value).is_some_and(|stored| stored.uid == self.uid && stored.is_terminating)
+    }
+
     pub(super) fn is_namespace(&self) -> bool {
         self.kind == "Namespace"
     }
 
     fn from_protobuf(envelope: &[u8]) -> Option<Self> {
-        let kind = field(field(envelope, ENVELOPE_TYPE)?, TYPE_KIND)?;
+        let type_meta = field(envelope, ENVELOPE_TYPE)?;
+        let api_version = field(type_meta, TYPE_API_VERSION).unwrap_or_default();
+        let kind = field(type_meta, TYPE_KIND)?;
         let metadata = metadata(envelope)?;
         let uid = field(metadata, METADATA_UID).filter(|uid| !uid.is_empty())?;
         let owner_uids = owner_references(metadata)?.into_iter().filter_map(|owner| field(owner, OWNER_UID));
 
         Some(Self {
+            api_version: String::from_utf8_lossy(api_version).into_owned(),
             kind: String::from_utf8_lossy(kind).into_owned(),
             namespace: field(metadata, METADATA_NAMESPACE).unwrap_or_default().to_vec(),
             uid: hash(uid),
@@ -75,6 +89,7 @@ impl Object {
         let uid = |of: &Value| Some(hash(of["uid"].as_str()?.as_bytes()));
 
         Some(Self {
+            api_version: object["apiVersion"].as_str().unwrap_or_default().to_owned(),
             kind: object["kind"].as_str()?.to_owned(),
             namespace: metadata["namespace"].as_str().unwrap_or_default().into(),
             uid: uid(metadata)?,
@@ -88,6 +103,43 @@ impl Object {
 /// newer encoding.
 pub(super) fn is_opaque(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(b"/registry/") || stored::is_encoded(value)
+}
+
+/// Whether a value is an object of Kubernetes, be it encrypted.
+pub(super) fn is_object(value: &[u8]) -> bool {
+    value.starts_with(ENCRYPTED) || Object::read(value).is_some()
+}
+
+/// The whole object, as the API would serve it; `None` if it is encrypted, or of an unknown kind.
+pub(super) fn json(value: &[u8]) -> Option<Value> {
+    let value = stored::unwrap(value).ok()?;
+    match value.strip_prefix(MAGIC) {
+        Some(envelope) => mechi_kubernetes::decode(envelope).ok(),
+        None => serde_json::from_slice(&value).ok().filter(Value::is_object),
+    }
+}
+
+/// The namespace and the name of the Helm release that has created an object.
+pub(super) fn helm_release(value: &[u8]) -> Option<String> {
+    let object = json(value)?;
+    let annotation = |name| object["metadata"]["annotations"][name].as_str();
+    Some(format!("{}/{}", annotation("meta.helm.sh/release-namespace")?, annotation("meta.helm.sh/release-name")?))
+}
+
+/// For an encrypted value, what identifies its key: the provider, the key's name, and with KMS v2 the remote key's id.
+pub(super) fn encryption_key(value: &[u8]) -> Option<Vec<u8>> {
+    let mut parts = value.strip_prefix(ENCRYPTED)?.splitn(4, |byte| *byte == b':');
+    let [provider, version, name, payload] = std::array::from_fn(|_| parts.next().unwrap_or_default());
+
+    let has_key_id = provider == b"kms" && version == b"v2";
+    let key_id = if has_key_id { field(payload, KMS_KEY_ID).unwrap_or(payload) } else { b"" };
+    Some([provider, version, name, key_id].join(&b':'))
+}
+
+/// Whether this is one of the bitmaps from which kube-apiserver allocates addresses.
+pub(super) fn is_bitmap(key: &[u8], value: &[u8]) -> bool {
+    let has_its_kind = || json(value).is_some_and(|object| object["kind"] == "RangeAllocation");
+    folder(key) == b"ranges" && (value.starts_with(ENCRYPTED) || has_its_kind())
 }
 
 /// Whether a value is an object whose deletion has begun.
@@ -112,24 +164,6 @@ pub(super) fn is_event(key: &[u8], value: &[u8]) -> bool {
         Some(object) => object.kind == "Event",
         None => is_opaque(key, value) && key.rsplit(|byte| *byte == b'/').nth(2) == Some(b"events"),
     }
-}
-
-/// Whether a key stores the given namespace itself, or an object in that namespace.
-pub(super) fn is_in(namespace: &str, key: &[u8], value: &[u8]) -> bool {
-    let namespace = namespace.as_bytes();
-    let mut parts = key.rsplit(|byte| *byte == b'/');
-    let has_its_name = parts.next() == Some(namespace);
-    let folder = parts.next();
-
-    if let Some(object) = Object::read(value) {
-        return object.namespace == namespace || (object.is_namespace() && has_its_name);
-    }
-
-    // The value cannot be decoded, so decide by the key. kube-apiserver may use a prefix other than `/registry/`, so
-    // assume that any binary value is one of its objects.
-    let is_of_kubernetes = is_opaque(key, value) || str::from_utf8(value).is_err();
-    let is_namespace_itself = folder == Some(b"namespaces") && has_its_name;
-    is_of_kubernetes && (is_namespace_itself || folder == Some(namespace))
 }
 
 /// Replaces the owner references of the object `value` with those of the object `owners_from`, or removes them if
@@ -243,14 +277,16 @@ mod tests {
 
     const PROTOBUF: &[u8] = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\
         \x12\x18\x0a\x14\x1a\x02ns\x2a\x01u\x38\x07\x6a\x03\x22\x01o\x72\x04hold\x12\x00";
-    const JSON: &[u8] = br#"{"kind":"Pod","metadata":{"namespace":"ns","ownerReferences":[{"uid":"o"}],"uid":"u"}}"#;
+    const JSON: &[u8] =
+        br#"{"apiVersion":"v1","kind":"Pod","metadata":{"namespace":"ns","ownerReferences":[{"uid":"o"}],"uid":"u"}}"#;
 
     #[test]
     fn owners_are_taken_away_and_given_back() {
         for value in [PROTOBUF, JSON] {
-            let (kind, uid) = ("Pod", hash(b"u"));
-            let pod =
-                |owners| Some(Object { kind: kind.into(), namespace: "ns".into(), uid, owners, is_terminating: false });
+            let (api_version, kind, uid) = (String::from("v1"), String::from("Pod"), hash(b"u"));
+            let whole =
+                Object { api_version, kind, namespace: "ns".into(), uid, owners: vec![], is_terminating: false };
+            let pod = |owners| Some(Object { owners, ..whole.clone() });
             assert_eq!(Object::read(value), pod(vec![hash(b"o")]));
             let orphan = with_owners(value, None).unwrap();
             assert_eq!(Object::read(&orphan), pod(Vec::new()));
@@ -268,13 +304,13 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_has_its_objects_whether_or_not_they_are_encrypted() {
-        assert!(is_in("ns", b"/registry/pods/ns/p", PROTOBUF));
-        assert!(!is_in("pods", b"/registry/pods/ns", PROTOBUF));
-        assert!(is_in("ns", b"/registry/secrets/ns/s", b"k8s:enc:aescbc:v1:"));
-        assert!(is_in("ns", b"/registry/namespaces/ns", b"k8s:enc:aescbc:v1:"));
-        assert!(!is_in("ns", b"/registry/secrets/other/ns", b"k8s:enc:aescbc:v1:"));
-        assert!(is_in("ns", b"/registry/pods/ns/p", b"unknown") && is_in("ns", b"/other/pods/ns/p", b"\xff"));
-        assert!(!is_in("ns", b"/app/ns/key", b"text"));
+    fn encrypted_values_have_the_same_key_only_with_the_same_provider_name_and_remote_key() {
+        let key = |value: &[u8]| encryption_key(value).unwrap();
+        assert_eq!(key(b"k8s:enc:aescbc:v1:a:x:y"), key(b"k8s:enc:aescbc:v1:a:z"));
+        assert_ne!(key(b"k8s:enc:aescbc:v1:a:x"), key(b"k8s:enc:aescbc:v1:b:x"));
+        assert_ne!(key(b"k8s:enc:aescbc:v1:a:x"), key(b"k8s:enc:aesgcm:v1:a:x"));
+        assert_eq!(key(b"k8s:enc:kms:v2:a:\x0a\x01x\x12\x011"), key(b"k8s:enc:kms:v2:a:\x0a\x01y\x12\x011"));
+        assert_ne!(key(b"k8s:enc:kms:v2:a:\x0a\x01x\x12\x011"), key(b"k8s:enc:kms:v2:a:\x0a\x01x\x12\x012"));
+        assert_eq!(encryption_key(PROTOBUF), None);
     }
 }

@@ -15,10 +15,12 @@
 //! from starting another pass.
 
 use super::journal::Journal;
+use super::layout::VOLUMES;
 use super::objects::{self, Object, with_owners};
-use super::plan::{Change, Ownership, Plan, Scope};
+use super::plan::{Change, Ownership, Plan};
 use super::report::{Left, Report};
 use super::source::Pages;
+use super::verify::Verifier;
 use super::write::Writer;
 use crate::limits::{UNDO_ATTEMPTS_MAX, UNDO_OWNER_DEPTH_MAX};
 use crate::output::complain;
@@ -44,13 +46,15 @@ enum Step {
     /// The objects in closed namespaces, owners first. Those that cannot be read have no height, and come last.
     InClosedNamespace(Reverse<Option<u8>>),
     /// The closed namespaces.
-    Last,
+    ClosedNamespaces,
+    /// Volumes. Kubernetes may erase one whose claim is missing.
+    Volumes,
 }
 
 impl Step {
     /// Whether it writes closed namespaces, or objects in them.
     fn is_closed(self) -> bool {
-        matches!(self, Self::InClosedNamespace(_) | Self::Last)
+        matches!(self, Self::InClosedNamespace(_) | Self::ClosedNamespaces)
     }
 }
 
@@ -72,25 +76,28 @@ struct Run<'a> {
     plan: &'a mut Plan,
     returning: Returning,
     writer: Writer<'a>,
+    verifier: Verifier<'a>,
     pause: Duration,
 }
 
 /// Writes the whole plan. Waits for `pause` between steps, so that controllers see each step before the next.
 pub(super) async fn write(
-    session: &Session,
+    verifier: Verifier<'_>,
     plan: &mut Plan,
-    scope: &Scope,
+    keys: &Keys,
     pause: Duration,
     report: &mut Report,
     journal: &mut Journal,
 ) -> Result<(), String> {
+    let session = verifier.session;
     let mut writer = Writer::new(session, report, journal);
     if !plan.has_objects {
-        return writer.write_all(&scope.keys, plan.read()?).await;
+        return writer.write_all(keys, plan.read()?).await;
     }
 
+    verifier.before_writes(plan, &mut writer).await?;
     let returning = Returning::take(plan);
-    Run { session, keys: &scope.keys, plan, returning, writer, pause }.write().await
+    Run { session, keys, plan, returning, writer, verifier, pause }.write().await
 }
 
 impl Run<'_> {
@@ -110,10 +117,15 @@ impl Run<'_> {
             if number > 0 && step != Step::Opaque {
                 sleep(self.pause).await;
             }
-            if step == Step::Last {
+            if step == Step::ClosedNamespaces {
                 self.rewrite_until_stable(&steps).await?;
             }
             self.write_step(step).await?;
+
+            let returning = &self.returning;
+            let written =
+                self.plan.read()?.filter(|change| change.as_ref().map_or(true, |c| returning.is_due(c, step)));
+            self.verifier.read_back(written, &mut self.writer).await?;
         }
 
         if has_orphans {
@@ -121,6 +133,7 @@ impl Run<'_> {
         }
         self.restore_owner_references().await?;
         sleep(self.pause).await;
+        self.verifier.after_writes(self.plan, &mut self.writer).await?;
         self.report_deleted_again().await
     }
 
@@ -134,9 +147,12 @@ impl Run<'_> {
                 let Some(old) = change.object().filter(|old| old.is_namespace() && !old.is_terminating) else {
                     continue;
                 };
+                if self.writer.has_left(&change.key) {
+                    continue;
+                }
 
                 match Pages::present(self.session, &Keys::one(change.key.clone())).next().await? {
-                    Some(now) if objects::is_terminating(&now.value) => {
+                    Some(now) if old.is_terminating_in(&now) => {
                         complain(&format!("{} is terminating: it is removed, and comes back last", shown(&now.key)));
                         self.writer.push(Change { key: now.key, seen: now.mod_revision, ..Change::default() }).await?;
                         has_removed = true;
@@ -159,15 +175,16 @@ impl Run<'_> {
 
     async fn write_step(&mut self, step: Step) -> Result<(), String> {
         let returning = &self.returning;
-        let is_due = |change: &Change| !change.is_kept && returning.step(change) == step;
-        let changes = self.plan.read()?.filter(|change| change.as_ref().map_or(true, is_due));
+        let changes = self.plan.read()?.filter(|change| change.as_ref().map_or(true, |c| returning.is_due(c, step)));
 
         if !step.is_closed() {
             self.writer.is_amending = false;
             return self.writer.write_all(self.keys, changes.map(|change| Ok(returning.orphaned(change?)))).await;
         }
 
-        self.writer.report.written += changes.count() as u64;
+        for change in changes {
+            self.writer.report.written += u64::from(!self.writer.has_left(&change?.key));
+        }
         self.write_missing(step).await?;
         Ok(())
     }
@@ -192,7 +209,7 @@ impl Run<'_> {
             let now = present.find(&change.key).await?;
             match occupancy(&change, now.as_ref()) {
                 Occupancy::AlreadyStored => {}
-                Occupancy::Taken => self.writer.uncount_and_leave(&change, Left::Changed),
+                Occupancy::Taken => self.writer.uncount_and_leave(&change, Left::Changed)?,
                 Occupancy::Free => {
                     self.writer.push(Change { seen: now.map_or(0, |now| now.mod_revision), ..change }).await?;
                     has_written = true;
@@ -271,7 +288,7 @@ impl Run<'_> {
             let should_exist = change.lease == 0 && !self.writer.has_left(&change.key);
             let Some(old) = change.object().filter(|_| should_exist) else { continue };
             if !old.is_stored_in(present.find(&change.key).await?.as_ref()) {
-                self.writer.uncount_and_leave(&change, Left::DeletedAgain);
+                self.writer.uncount_and_leave(&change, Left::DeletedAgain)?;
             }
         }
         Ok(())
@@ -282,7 +299,7 @@ impl Run<'_> {
 enum Occupancy {
     /// The planned object itself, so there is nothing to write.
     AlreadyStored,
-    /// Nothing, a terminating object, or the version that the plan expects to replace. We may write the key.
+    /// Nothing, the object while it is terminating, or the version that the plan expects to replace. We may write the key.
     Free,
     /// Something that another client has written since.
     Taken,
@@ -297,7 +314,7 @@ fn occupancy(change: &Change, now: Option<&KeyValue>) -> Occupancy {
         None => Occupancy::Free,
         Some(record) if record.mod_revision == change.seen => Occupancy::Free,
         Some(_) if change.object().is_some_and(|object| object.is_stored_in(now)) => Occupancy::AlreadyStored,
-        Some(record) if objects::is_terminating(&record.value) => Occupancy::Free,
+        Some(record) if change.object().is_some_and(|object| object.is_terminating_in(record)) => Occupancy::Free,
         Some(_) => Occupancy::Taken,
     }
 }
@@ -325,7 +342,16 @@ impl Returning {
         Self { uids, heights, closed_names: HashSet::new(), closed_uids: HashSet::new() }
     }
 
+    /// Whether `step` writes this change.
+    fn is_due(&self, change: &Change, step: Step) -> bool {
+        !change.is_kept && self.step(change) == step
+    }
+
     fn step(&self, change: &Change) -> Step {
+        if change.place().is_some_and(|place| place.resource == VOLUMES) {
+            return Step::Volumes;
+        }
+
         let is_closed = |name: &[u8]| self.closed_names.contains(&objects::hash(name));
         let Some(object) = change.object() else {
             if !change.is_opaque() {
@@ -340,7 +366,7 @@ impl Returning {
 
         let height = self.heights.get(&object.uid).copied().unwrap_or(0);
         match object.kind.as_str() {
-            "Namespace" if is_closed(objects::name(&change.key)) => Step::Last,
+            "Namespace" if is_closed(objects::name(&change.key)) => Step::ClosedNamespaces,
             "Namespace" | "CustomResourceDefinition" => Step::First,
             _ if is_closed(&object.namespace) => Step::InClosedNamespace(Reverse(Some(height))),
             _ => Step::Height(height),

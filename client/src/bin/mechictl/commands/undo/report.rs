@@ -1,14 +1,18 @@
 //! The output of an undo: text, or one JSON object on each line.
 
 use super::objects::{self, Object};
+use super::old::Goal;
 use super::plan::Change;
 use crate::go::json;
 use crate::limits::{PROGRESS_INTERVAL, UNDO_SHOWN_BYTES_MAX, UNDO_SHOWN_CHANGES_MAX};
 use crate::output::{complain, say};
 use crate::quoting::shown;
 use crate::secret::is_secret;
-use mechi_client::proto::mvccpb::KeyValue;
+use bytes::Bytes;
 use mechi_text::quote::quote;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write;
 use std::time::Instant;
 
 /// Why a key is *left*, that is, not restored to its old state.
@@ -16,39 +20,77 @@ use std::time::Instant;
 pub(super) enum Left {
     Changed,
     LeaseGone,
-    TooLarge,
-    /// An object of Kubernetes that was written, and then deleted or replaced.
-    DeletedAgain,
     LeaseLive,
-    /// An object of Kubernetes whose deletion had begun in the old state.
-    Terminating,
-    /// The undo brings back lost keys only, and this one has been replaced.
+    TooLarge,
     CreatedAgain,
+    // The others concern objects of Kubernetes.
+    Terminating,
+    DeletedAgain,
+    Newer,
+    Outside,
+    Unverified,
+    Unreadable,
+    Encrypted,
+    Definition,
+    Address,
+    Volume,
+    Reassigned,
+    Dependent,
 }
 
 impl Left {
-    /// The reason in JSON.
-    fn name(self) -> &'static str {
+    /// The reason's name in JSON, its text, and what the user can do, if there is a flag or a command for that.
+    fn describe(self) -> (&'static str, &'static str, Option<&'static str>) {
         match self {
-            Self::Changed => "changed",
-            Self::LeaseGone => "lease_gone",
-            Self::LeaseLive => "lease_live",
-            Self::Terminating => "terminating",
-            Self::CreatedAgain => "created_again",
-            Self::TooLarge => "too_large",
-            Self::DeletedAgain => "deleted_again",
-        }
-    }
-
-    fn text(self) -> &'static str {
-        match self {
-            Self::Changed => "it was changed meanwhile",
-            Self::LeaseGone => "its lease is gone",
-            Self::LeaseLive => "a live lease holds it or has released it, as with a lock",
-            Self::Terminating => "it was already being deleted",
-            Self::CreatedAgain => "it was created again after its deletion",
-            Self::TooLarge => "it exceeds the server's --max-request-bytes",
-            Self::DeletedAgain => "it was deleted or replaced after the undo had written it",
+            Self::Changed => ("changed", "it was changed meanwhile", None),
+            Self::LeaseGone => (
+                "lease_gone",
+                "its lease is gone",
+                Some("--without-leases writes keys whose lease is gone; they then never expire"),
+            ),
+            Self::LeaseLive => (
+                "lease_live",
+                "a live lease holds it or has released it, as with a lock",
+                Some("--live-leases changes the keys of live leases, too; a lock may then have two holders"),
+            ),
+            Self::TooLarge => ("too_large", "it exceeds the server's --max-request-bytes", None),
+            Self::CreatedAgain => ("created_again", "it was created again after its deletion", None),
+            Self::Terminating => (
+                "terminating",
+                "it was already being deleted",
+                Some("an earlier --to has the objects that were being deleted; --terminating writes them as they were"),
+            ),
+            Self::DeletedAgain => ("deleted_again", "it was deleted or replaced after the undo had written it", None),
+            Self::Newer => ("newer", "it was created since, and only kubectl deletes an object safely", None),
+            Self::Outside => (
+                "outside",
+                "it was part of the same Helm release, but not of what you named",
+                Some("`mechictl undo KEY` brings back another object of the release"),
+            ),
+            Self::Unverified => (
+                "unverified",
+                "the store does not show that Kubernetes can use it today",
+                Some(
+                    "--kubeconfig=FILE writes the unverified objects, reads them back, and takes back those that fail",
+                ),
+            ),
+            Self::Unreadable => (
+                "unreadable",
+                "Kubernetes did not return it, so it was taken back",
+                Some(
+                    "if an object's encryption key was retired, add it to the end of kube-apiserver's keys, and repeat",
+                ),
+            ),
+            Self::Encrypted => ("encrypted", "its binding is encrypted, and a wrong one could lose a volume", None),
+            Self::Definition => (
+                "definition",
+                "its CustomResourceDefinition is gone, or lacks its version",
+                Some("undo or install a CustomResourceDefinition that has the objects' version, and repeat"),
+            ),
+            Self::Address => ("address", "another object has its address, port or storage now", None),
+            Self::Volume => ("volume", "its volume or its claim is gone, or bound to another", None),
+            Self::Reassigned => ("reassigned", "it has another node, volume, claim or stored version now", None),
+            Self::Dependent => ("dependent", "its owner, or an object that it needs, does not come back", None),
         }
     }
 }
@@ -75,17 +117,16 @@ pub(super) struct Report {
     /// The number of keys that have been restored.
     pub(super) written: u64,
     pub(super) left: u64,
-    has_lost_leases: bool,
-    has_live_leases: bool,
-    has_terminating: bool,
-    /// Whether the plan restores only deleted keys, and ignores changed ones.
-    pub(super) is_about_lost_keys: bool,
+    /// What to do about the keys that were left since advice was last printed.
+    advice: BTreeSet<&'static str>,
+    /// The file of `--save-left`.
+    saved: Option<File>,
     /// The revision of the last write.
     pub(super) revision: i64,
 }
 
 impl Report {
-    pub(super) fn new(is_json: bool, shows_all: bool, shows_values: bool) -> Self {
+    pub(super) fn new(is_json: bool, shows_all: bool, shows_values: bool, saved: Option<File>) -> Self {
         Self {
             is_json,
             shows_values,
@@ -94,10 +135,8 @@ impl Report {
             hidden: 0,
             written: 0,
             left: 0,
-            has_lost_leases: false,
-            has_live_leases: false,
-            has_terminating: false,
-            is_about_lost_keys: false,
+            advice: BTreeSet::new(),
+            saved,
             revision: 0,
         }
     }
@@ -133,8 +172,8 @@ impl Report {
         }
     }
 
-    /// Counts and shows a planned change. `now` is the key's present state.
-    pub(super) fn change(&mut self, change: &Change, now: Option<&KeyValue>) {
+    /// Counts and shows a planned change.
+    pub(super) fn change(&mut self, change: &Change) {
         let action = self.count(change);
         let key = &change.key;
 
@@ -154,8 +193,8 @@ impl Report {
         }
 
         let mut states = Vec::new();
-        if let Some(now) = now {
-            states.push(state(key, &now.value, now.lease, self.shows_values));
+        if let Some(now) = &change.replaced {
+            states.push(state(key, now, change.replaced_lease, self.shows_values));
         }
         if let Some(old) = &change.value {
             states.push(state(key, old, change.lease, self.shows_values));
@@ -163,22 +202,33 @@ impl Report {
         say!("{action:7}  {}  {}", shown(key), states.join(" -> "));
     }
 
-    /// Reports a key that does not get its old state.
-    pub(super) fn left(&mut self, key: &[u8], why: Left) {
+    /// Reports a key that does not get its `old` value.
+    pub(super) fn left(&mut self, key: &[u8], old: Option<&Bytes>, why: Left) -> Result<(), String> {
+        let (name, text, advice) = why.describe();
         self.left += 1;
-        self.has_lost_leases |= why == Left::LeaseGone;
-        self.has_live_leases |= why == Left::LeaseLive;
-        self.has_terminating |= why == Left::Terminating;
-
+        self.advice.extend(advice);
         if self.is_json {
-            say!("{}", json::Object::new().text("action", "left").bytes("key", key).text("reason", why.name()).end());
+            say!("{}", json::Object::new().text("action", "left").bytes("key", key).text("reason", name).end());
         } else {
-            say!("left     {}  {}", shown(key), why.text());
+            say!("left     {}  {text}", shown(key));
         }
+
+        let object = old.filter(|old| objects::is_object(old)).and_then(|old| objects::json(old));
+        match (object, &mut self.saved) {
+            (Some(object), Some(file)) => {
+                let text = format!("{object:#}\n");
+                file.write_all(text.as_bytes()).map_err(|error| format!("write to --save-left: {error}"))?;
+            }
+            (Some(_), None) => {
+                self.advice.insert("--save-left=FILE saves the objects that are left as JSON, to edit for kubectl");
+            }
+            (None, _) => {}
+        }
+        Ok(())
     }
 
     /// Prints the totals after the list of changes. The plan goes back from revision `current` to revision `to`.
-    pub(super) fn plan(&self, to: i64, current: i64) {
+    pub(super) fn plan(&mut self, to: i64, current: i64, goal: Goal) {
         let Planned { restore, revert, delete } = self.planned;
         let left = self.left;
 
@@ -194,35 +244,28 @@ impl Report {
             return;
         }
 
-        self.advise_flags();
+        if self.hidden > 0 {
+            say!("and {} more; --dry-run shows all", self.hidden);
+        }
+        self.advise();
         if self.changes() + left > 0 {
             let counts = format!("{restore} keys to restore, {revert} to revert, {delete} to delete, {left} left");
             say!("Back to revision {to}: {counts}");
-        } else if self.is_about_lost_keys {
+        } else if goal == Goal::Missing {
             say!("Nothing to undo: no key of revision {to} is missing");
         } else {
             say!("Nothing to undo: the keys are as at revision {to}");
         }
     }
 
-    /// Names the flags that would show or write more.
-    fn advise_flags(&self) {
-        if self.hidden > 0 {
-            say!("and {} more; --dry-run shows all", self.hidden);
-        }
-        if self.has_lost_leases {
-            say!("--without-leases writes keys whose lease is gone; they then never expire");
-        }
-        if self.has_live_leases {
-            say!("--live-leases changes the keys of live leases, too; a lock may then have two holders");
-        }
-        if self.has_terminating {
-            say!("an earlier --to has the objects that were being deleted; --terminating writes them as they were");
+    fn advise(&mut self) {
+        for advice in std::mem::take(&mut self.advice) {
+            say!("{advice}");
         }
     }
 
     /// Says what was written.
-    pub(super) fn outcome(&self, is_finished: bool) {
+    pub(super) fn outcome(&mut self, is_finished: bool) {
         let Self { written, left, revision, .. } = *self;
         if self.is_json {
             let outcome = json::Object::new()
@@ -232,6 +275,7 @@ impl Report {
                 .number("revision", revision);
             say!("{}", json::Object::new().raw("outcome", outcome.end()).end());
         } else {
+            self.advise();
             say!("{written} keys undone, {left} left");
         }
     }

@@ -4,9 +4,10 @@ use super::file::Snapshot;
 use crate::limits::{UNDO_ATTEMPTS_MAX, UNDO_PAGE_BYTES, UNDO_PAGE_KEYS_MAX, UNDO_RETRY_PAUSE};
 use crate::output::complain;
 use crate::session::Session;
+use bytes::Bytes;
 use mechi_client::pb::RangeRequest;
 use mechi_client::proto::mvccpb::KeyValue;
-use mechi_client::{Code, Error, Keys, Kind};
+use mechi_client::{Code, Error, Get, Keys, Kind};
 use prost::Message;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -61,6 +62,12 @@ impl Pages {
         Self::new(session, keys, 0)
     }
 
+    /// Like [`Pages::present`]; `None` if the user may not read `keys`.
+    pub(super) async fn if_permitted(session: &Session, keys: &Keys) -> Result<Option<Self>, String> {
+        let is_denied = fails_with(session, Get::keys(keys.clone()), Kind::PermissionDenied).await?;
+        Ok((!is_denied).then(|| Self::present(session, keys)))
+    }
+
     /// Reads `keys` at `revision`; 0 means the newest revision.
     pub(super) fn new(session: &Session, keys: &Keys, revision: i64) -> Self {
         let Keys { key, end: range_end } = keys.clone();
@@ -76,6 +83,11 @@ impl Pages {
     /// Skips the keys before `key`, and returns the record of `key` if it exists.
     pub(super) async fn find(&mut self, key: &[u8]) -> Result<Option<KeyValue>, String> {
         loop {
+            // Do not fetch what would be skipped.
+            if let Some(request) = self.request.as_mut().filter(|request| self.page.is_empty() && request.key < key) {
+                request.key = Bytes::copy_from_slice(key);
+            }
+
             let Some(next) = self.peek().await? else { return Ok(None) };
             match next.key[..].cmp(key) {
                 Ordering::Less => {
@@ -102,8 +114,7 @@ impl Pages {
         let page = match response {
             Ok(page) => page,
             Err(error) if error.kind() == Kind::Compacted => {
-                let advice = "take the old state from a backup, with --from";
-                return Err(format!("revision {} is compacted: {advice}", request.revision));
+                return Err(format!("revision {} was compacted just now: repeat the command", request.revision));
             }
             // The response exceeds the client's limit.
             Err(error) if error.code() == Some(Code::OutOfRange) && request.limit > 1 => {
@@ -123,6 +134,21 @@ impl Pages {
 
         self.page = page.kvs.into();
         Ok(())
+    }
+}
+
+/// Whether the state at `revision` can no longer be read. The user must be allowed to read `keys`.
+pub(super) async fn is_compacted(session: &Session, keys: &Keys, revision: i64) -> Result<bool, String> {
+    fails_with(session, Get::key(keys.key.clone()).revision(revision), Kind::Compacted).await
+}
+
+/// Whether the server refuses `get` with an error of this `kind`.
+async fn fails_with(session: &Session, get: Get, kind: Kind) -> Result<bool, String> {
+    let get = get.keys_only().limit(1);
+    match retried(session, async || session.client.get_with(get.clone()).await).await {
+        Ok(_) => Ok(false),
+        Err(error) if error.kind() == kind => Ok(true),
+        Err(error) => Err(format!("read the keys: {}", session.error_message(&error))),
     }
 }
 

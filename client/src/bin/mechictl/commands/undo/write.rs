@@ -5,7 +5,7 @@
 //! of restored. A change is *settled* once it is written or left.
 
 use super::journal::{Journal, Settled};
-use super::objects::hash;
+use super::objects::{self, hash};
 use super::plan::Change;
 use super::report::{Left, Progress, Report};
 use super::source::{Pages, retried};
@@ -90,6 +90,9 @@ impl<'a> Writer<'a> {
         for change in changes {
             let change = change?;
             self.position += 1;
+            if self.has_left(&change.key) {
+                continue;
+            }
 
             let was_written = self.position <= self.earlier_settled_count && !self.was_left_earlier(&change.key);
             if was_written {
@@ -161,36 +164,37 @@ impl<'a> Writer<'a> {
             // The caller has already counted the change as written, so correct that if it failed. A key that has merely
             // changed is not reported, since the caller reads it again.
             if let Some(why) = left.filter(|why| *why != Left::Changed) {
-                self.uncount_and_leave(&changes[0], why);
+                self.uncount_and_leave(&changes[0], why)?;
             }
             return Ok(());
         }
 
         match left {
             None => self.report.written += changes.len() as u64,
-            Some(why) => self.leave(&changes[0], why),
+            Some(why) => self.leave(&changes[0], why)?,
         }
 
         let settled_count = self.positions.drain(..changes.len()).next_back().unwrap_or(0);
         self.journal.note(&Settled { changes: settled_count, left: std::mem::take(&mut self.unjournaled_left) })
     }
 
-    fn leave(&mut self, change: &Change, why: Left) {
-        self.report.left(&change.key, why);
-        if change.object().is_some() {
+    /// Reports a key that is not written.
+    pub(super) fn leave(&mut self, change: &Change, why: Left) -> Result<(), String> {
+        if change.value.as_deref().is_some_and(objects::is_object) {
             self.left.insert(hash(&change.key));
             self.unjournaled_left.push(change.key.clone());
         }
+        self.report.left(&change.key, change.value.as_ref(), why)
     }
 
     /// Reports a key as left after it was already counted as written, and corrects the count.
-    pub(super) fn uncount_and_leave(&mut self, change: &Change, why: Left) {
+    pub(super) fn uncount_and_leave(&mut self, change: &Change, why: Left) -> Result<(), String> {
         // A kept key already had its old value when the plan was made, so it was never counted as written.
         if !change.is_kept {
             self.report.written = self.report.written.saturating_sub(1);
         }
-        self.report.left(&change.key, why);
         self.left.insert(hash(&change.key));
+        self.report.left(&change.key, change.value.as_ref(), why)
     }
 
     async fn write(&mut self, changes: &[Change]) -> Result<Outcome, Error> {
