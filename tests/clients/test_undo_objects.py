@@ -137,10 +137,10 @@ CASES = {
         {"services/specs/shop/s": "address", "endpointslices/shop/e": "dependent"},
     ),
     "cluster IP": (
-        {"services/specs/shop/s": service("s", "10.0.0.1", 30_001)},
+        {"services/specs/shop/s": service("s", "10.0.0.1", 30_001), "services/endpoints/shop/s": item("e")},
         {},
         {"services/specs/other/s": service("o", "10.0.0.1", 30_002)},
-        {"services/specs/shop/s": "address"},
+        {"services/specs/shop/s": "address", "services/endpoints/shop/s": "dependent"},
     ),
     "pod IP": (
         {"pods/shop/p": item("p", status={"podIP": "10.1.0.1"})},

@@ -275,7 +275,7 @@ class Run:
         if "recreate" in self.events:
             conflicts |= {key for key in self.deleted if "/replicasets/" in key or "/pods/" in key}
         if addresses(self.service) & {address for spec in services(before) for address in addresses(spec)}:
-            conflicts |= {key for key in self.deleted if "/services/specs/" in key or "/endpointslices/" in key}
+            conflicts |= {key for key in self.deleted if "/services/" in key or "/endpointslices/" in key}
         if "volume" in self.events or self.policy == "Delete":
             conflicts.add(f"{ROOT}/persistentvolumeclaims/{self.name}/data")
         if self.events & {"version", "definition"}:

@@ -14,7 +14,7 @@
 
 use super::addresses::{self, Address};
 use super::encodings::Encodings;
-use super::layout::{CLAIMS, DEFINITIONS, PODS, Place, SERVICES, VOLUMES};
+use super::layout::{CLAIMS, DEFINITIONS, ENDPOINTS, PODS, Place, SERVICES, VOLUMES};
 use super::objects::{self, Object, hash};
 use super::plan::{Change, Plan};
 use super::read_back::Api;
@@ -46,7 +46,7 @@ pub(super) struct Checker<'a> {
     shared_until: i64,
     /// The definitions, claims and volumes that the plan brings back, by their keys.
     returning: HashMap<Bytes, Bytes>,
-    /// For a change that relies on one of those, by its hashed key: the hashed key of that one.
+    /// For a change that relies on another, by its hashed key: the hashed key of that other.
     needs: HashMap<u64, u64>,
     /// The holders in each resource's folder; `None` if they cannot all be read.
     holders: HashMap<Vec<u8>, Option<Holders>>,
@@ -146,6 +146,11 @@ impl<'a> Checker<'a> {
         let (Some(place), Some(value), false) = (change.place(), &change.value, change.is_kept) else {
             return Ok(None);
         };
+
+        // A Service owns its Endpoints by their name alone.
+        if place.resource == ENDPOINTS {
+            self.needs.insert(hash(&change.key), hash(&Place { resource: SERVICES, ..place }.key()));
+        }
 
         let has_rules = INSPECTED.contains(&place.resource) || place.definition_key().is_some();
         let object = if has_rules { objects::json(value) } else { None };

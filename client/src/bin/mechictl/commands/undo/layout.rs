@@ -16,6 +16,7 @@ pub(super) const DEFAULT_ROOT: &[u8] = b"/registry/";
 pub(super) const NAMESPACES: &[u8] = b"namespaces";
 pub(super) const DEFINITIONS: &[u8] = b"apiextensions.k8s.io/customresourcedefinitions";
 pub(super) const SERVICES: &[u8] = b"services/specs";
+pub(super) const ENDPOINTS: &[u8] = b"services/endpoints";
 pub(super) const PODS: &[u8] = b"pods";
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
 pub(super) const VOLUMES: &[u8] = b"persistentvolumes";
