@@ -129,8 +129,7 @@
 //! request that it wants to send to the store, and receives the response and the time as arguments, so a simulation can
 //! delay, lose or repeat any of them.
 //!
-//! This crate is the stable interface. It re-exports the crates below `controller/`, which are internal. `control`,
-//! `sched` and `fake` are aliases of `controllers`, `scheduler` and `simulated_nodes`.
+//! This crate is the stable interface. It re-exports the crates below `controller/`, which are internal.
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -142,4 +141,4 @@ pub use mechi_model::json;
 #[doc(inline)]
 pub use mechi_model::{api, cache, elect, format, identity, keys, kv, limits, migrate, queue, types};
 #[doc(inline)]
-pub use mechi_reconcile::{audit, control, controllers, events, fake, sched, scheduler, simulated_nodes};
+pub use mechi_reconcile::{audit, controllers, events, scheduler, simulated_nodes};

@@ -31,10 +31,6 @@ pub enum Request {
     Campaign(Txn),
 }
 
-/// The name of [`Request`] in version 0.1.0.
-#[deprecated(note = "renamed to `Request`")]
-pub type Ask = Request;
-
 /// A replica that takes part in an election.
 ///
 /// # Examples

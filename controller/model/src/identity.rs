@@ -15,12 +15,6 @@ pub fn random_uid() -> String {
     uuid(number(), number(), 4)
 }
 
-/// The name of [`random_uid`] in version 0.1.0.
-#[deprecated(note = "renamed to `random_uid`")]
-pub fn drawn() -> String {
-    random_uid()
-}
-
 /// Derives the uid of an object that a controller creates for an owner: a UUID of version 8. Controllers draw no random
 /// numbers, so that simulations are reproducible.
 ///

@@ -16,8 +16,6 @@
 //!
 //! The control plane has its own root. Kubernetes keeps its objects under `/registry/`, and both may share a store.
 
-use crate::identity::computed;
-use crate::kv::Revision;
 use std::fmt;
 use std::sync::Arc;
 
@@ -337,21 +335,6 @@ pub fn prefix_end(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// The uid that version 0.1.0 computed for an object with this key and creation revision.
-#[deprecated(note = "an object's uid is stored with it: read `metadata.uid`")]
-pub fn uid(cluster_id: u64, key: &[u8], created: Revision) -> String {
-    computed(cluster_id, key, created)
-}
-
-/// The creation revision in a uid of version 0.1.0; `None` if the uid is not of this key in this cluster.
-#[deprecated(note = "an object's uid is stored with it and says nothing of its creation: read the object")]
-pub fn created_of(cluster_id: u64, key: &ObjectKey, text: &str) -> Option<Revision> {
-    let hex: String = text.chars().filter(|character| *character != '-').collect();
-    let low = u64::from_str_radix(hex.get(16..)?, 16).ok()?;
-    let created = (low & (u64::MAX >> 2)) as Revision;
-    (computed(cluster_id, key.to_string().as_bytes(), created) == text).then_some(created)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -385,22 +368,5 @@ mod tests {
         assert_eq!(Coord::parse(brake("eu:a").as_bytes()), Some(Coord::Brake("eu:a".to_owned())));
         assert_eq!(Coord::parse(b"/mechi-control/_coord/else/n1"), None);
         assert_eq!(prefix_end("/mechi-control/pods/"), b"/mechi-control/pods0");
-    }
-
-    #[test]
-    #[allow(deprecated, reason = "programs written against the released version use them")]
-    fn a_computed_uid_identifies_one_object_in_one_cluster() {
-        let (cluster, other) = (0x1234_5678_9abc_def0, 0x9abc_def0_1234_5678);
-        let (pod, other_pod) = (ObjectKey::new(Kind::Pod, "a", "web-1"), ObjectKey::new(Kind::Pod, "a", "web-2"));
-        for created in [1, 77, 1 << 40, (1 << 62) - 1] {
-            let text = uid(cluster, pod.to_string().as_bytes(), created);
-            assert_eq!(created_of(cluster, &pod, &text), Some(created), "{text}");
-            assert_eq!((created_of(other, &pod, &text), created_of(cluster, &other_pod, &text)), (None, None));
-            assert_eq!((text.len(), &text[14..15]), (36, "8"));
-            assert!("89ab".contains(&text[19..20]), "{text}");
-        }
-        for text in ["", "x", "12345678-9abc-8ef0-8000-00000000000g", "12345678-9abc-8ef0-8000-0000000000"] {
-            assert_eq!(created_of(cluster, &pod, text), None, "{text}");
-        }
     }
 }

@@ -15,7 +15,6 @@
 //! | `client` | reads and writes of structs |
 //! | `now` | the time as an argument |
 //! | `writes`, `finalize` | the transactions that controllers build from a cache |
-//! | `released` | deprecated names |
 //!
 //! `mechi-controller` re-exports the visible modules, and `client` as `api`. Hidden items serve the other crates of the
 //! control plane.
@@ -44,7 +43,6 @@ mod now;
 pub mod writes;
 #[doc(hidden)]
 pub mod finalize;
-mod released;
 
 pub use client as api;
 pub use now::Now;

@@ -102,10 +102,6 @@ pub const VICTIMS_MAX: usize = 100;
 /// Transactions that a scheduler, or a fleet of simulated nodes, may have in flight.
 pub const IN_FLIGHT_MAX: usize = 8;
 
-/// The name of [`IN_FLIGHT_MAX`] in version 0.1.0.
-#[deprecated(note = "renamed to `IN_FLIGHT_MAX`")]
-pub const FLIGHTS_MAX: usize = IN_FLIGHT_MAX;
-
 /// Distinct pod specs whose feasible nodes the scheduler caches. The cache is cleared when it exceeds this size.
 pub const SIGNATURES_MAX: usize = 256;
 
@@ -159,10 +155,6 @@ pub const EVENT_REFILL_MS: u64 = 300_000;
 
 /// Events that a scheduler keeps until they are taken; further ones are dropped.
 pub const PENDING_EVENTS_MAX: usize = 1_000;
-
-/// The name of [`PENDING_EVENTS_MAX`] in version 0.1.0.
-#[deprecated(note = "renamed to `PENDING_EVENTS_MAX`")]
-pub const NOTES_MAX: usize = PENDING_EVENTS_MAX;
 
 /// Revisions that the auditor of watches remembers.
 pub const HISTORY_REVISIONS_MAX: usize = 1_000_000;

@@ -18,9 +18,3 @@ pub mod events;
 pub mod scheduler;
 pub mod simulated_nodes;
 pub mod audit;
-mod released;
-
-// The names under which the modules were released.
-pub use controllers as control;
-pub use scheduler as sched;
-pub use simulated_nodes as fake;

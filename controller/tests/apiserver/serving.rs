@@ -7,8 +7,9 @@ use mechi_controller::api::change::UpdateScope;
 use mechi_controller::api::{Api, read};
 use mechi_controller::apiserver::{ApiServer, Credentials, Options};
 use mechi_controller::cache::{Cache, ReflectorCache as _};
-use mechi_controller::control::Now;
-use mechi_controller::control::manager::{Manager, PlanResult};
+use mechi_controller::controllers::Now;
+use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult};
+use mechi_controller::controllers::reconciler::Reconciler;
 use mechi_controller::keys::{ROOT, prefix_end};
 use mechi_controller::kv::{Kv as _, Local, Range, Txn};
 use mechi_controller::queue::Priority;
@@ -29,13 +30,20 @@ fn settle(kv: &Local) {
         for _ in 0..50 {
             let page =
                 store.range(&Range { key: ROOT.into(), end: prefix_end(ROOT).into(), ..Range::default() }).unwrap();
-            let (mut cache, mut staged, mut manager) = (Cache::default(), Default::default(), Manager::default());
+            let (mut cache, mut staged) = (Cache::default(), Default::default());
+            let mut dispatcher = Dispatcher::new([
+                Reconciler::ReplicaSet,
+                Reconciler::Deployment,
+                Reconciler::Namespace,
+                Reconciler::Collector,
+                Reconciler::Node,
+            ]);
             cache.stage(&mut staged, 1, page.items);
             let changes = cache.replace(staged, 1, page.revision);
-            manager.changed(&cache, &changes, Priority::Review);
-            while let Some((work, plan)) = manager.next(&cache, now) {
+            dispatcher.changed(&cache, &changes, Priority::Review);
+            while let Some((work, plan)) = dispatcher.next(&cache, now) {
                 plan.txns.iter().for_each(|txn| drop(store.txn(txn).unwrap()));
-                manager.ended(&work, &PlanResult::Written(None), now);
+                dispatcher.ended(&work, &PlanResult::Written(None), now);
             }
             if store.revision() == page.revision {
                 return;

@@ -14,9 +14,9 @@ use mechi_controller::audit::watch::Watcher;
 use mechi_controller::cache::{Reflector, ReflectorCache as _};
 use mechi_controller::elect::{self, Elector};
 use mechi_controller::kv::{Error, Outcome, Txn};
-use mechi_controller::sched::cache::{CacheEvent, SchedulerCache};
-use mechi_controller::sched::table::Needs;
-use mechi_controller::sched::{COMPONENT, Scheduler, filter};
+use mechi_controller::scheduler::cache::{CacheEvent, SchedulerCache};
+use mechi_controller::scheduler::table::Needs;
+use mechi_controller::scheduler::{COMPONENT, Scheduler, filter};
 use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
 use serde_json::json;
@@ -370,7 +370,7 @@ impl Simulation for Schedulers {
     }
 }
 
-fn used(cache: &SchedulerCache) -> std::collections::BTreeMap<String, mechi_controller::sched::amounts::Amounts> {
+fn used(cache: &SchedulerCache) -> std::collections::BTreeMap<String, mechi_controller::scheduler::amounts::Amounts> {
     let all = cache.table().names();
     let used =
         all.map(|name| (name.clone(), cache.table().used(cache.table().index_of(name).expect("is there")).clone()));

@@ -14,11 +14,11 @@ mod replica;
 mod scripts;
 
 use mechi_controller::cache::ReflectorCache as _;
-use mechi_controller::control::Now;
+use mechi_controller::controllers::Now;
 use mechi_controller::keys;
 use mechi_controller::kv::memory::Memory;
 use mechi_controller::kv::{Outcome, Revision, Txn};
-use mechi_controller::sched::COMPONENT;
+use mechi_controller::scheduler::COMPONENT;
 use mechi_controller::types::pod::Pod;
 use mechi_controller::types::resource::{Resource as _, Stored};
 use mechi_controller::types::workload::{Deployment, ReplicaSet};
@@ -146,7 +146,7 @@ impl Run {
             late.update_cache(&self.fixture.store, now);
         }
         // It has been the leader for long, so it evicts pods without a delay.
-        late.manager.leads(Now::default());
+        late.dispatcher.leads(Now::default());
         late.act(&mut self.fixture, self.token, &mut 0, usize::MAX);
     }
 

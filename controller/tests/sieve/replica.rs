@@ -3,24 +3,43 @@
 use super::TURNS_MAX;
 use super::simulation::Fixture;
 use mechi_controller::cache::{Cache, Reflector, Request};
-use mechi_controller::control::Now;
-use mechi_controller::control::manager::{Manager, PlanResult};
+use mechi_controller::controllers::Now;
+use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult};
+use mechi_controller::controllers::reconciler::Reconciler;
 use mechi_controller::keys;
 use mechi_controller::kv::memory::Memory;
 use mechi_controller::kv::{Outcome, Revision, WatchEvent};
 use mechi_controller::queue::Priority;
-use mechi_controller::sched::Scheduler;
-use mechi_controller::sched::cache::SchedulerCache;
+use mechi_controller::scheduler::Scheduler;
+use mechi_controller::scheduler::cache::SchedulerCache;
 
-/// All controllers and the scheduler, each with a cache.
-#[derive(Default)]
+/// The controllers and the scheduler, each with a cache.
 pub(super) struct Replica {
     pub(super) reflector: Reflector<Cache>,
     pub(super) cache: Cache,
-    pub(super) manager: Manager,
+    pub(super) dispatcher: Dispatcher,
     pub(super) scheduler_reflector: Reflector<SchedulerCache>,
     pub(super) scheduler_cache: SchedulerCache,
     pub(super) scheduler: Scheduler,
+}
+
+impl Default for Replica {
+    fn default() -> Self {
+        Self {
+            reflector: Reflector::default(),
+            cache: Cache::default(),
+            dispatcher: Dispatcher::new([
+                Reconciler::ReplicaSet,
+                Reconciler::Deployment,
+                Reconciler::Namespace,
+                Reconciler::Collector,
+                Reconciler::Node,
+            ]),
+            scheduler_reflector: Reflector::default(),
+            scheduler_cache: SchedulerCache::default(),
+            scheduler: Scheduler::default(),
+        }
+    }
 }
 
 impl Replica {
@@ -38,7 +57,7 @@ impl Replica {
             }
         };
         if let Some((changes, priority)) = changes {
-            self.manager.changed(&self.cache, &changes, priority);
+            self.dispatcher.changed(&self.cache, &changes, priority);
         }
         let events = match self.scheduler_reflector.next_request(&self.scheduler_cache) {
             Request::List(range) => {
@@ -80,7 +99,7 @@ impl Replica {
     ) -> bool {
         let now = fixture.now();
         for _ in 0..TURNS_MAX {
-            let Some((work, plan)) = self.manager.next(&self.cache, now) else { break };
+            let Some((work, plan)) = self.dispatcher.next(&self.cache, now) else { break };
             let mut ended = PlanResult::Written(None);
             for txn in &plan.txns {
                 ended = PlanResult::of(&fixture.write(work.0.name(), txn));
@@ -92,7 +111,7 @@ impl Replica {
                     return false;
                 }
             }
-            self.manager.ended(&work, &ended, now);
+            self.dispatcher.ended(&work, &ended, now);
         }
         for _ in 0..TURNS_MAX {
             let Some((id, txn)) = self.scheduler.plan(&mut self.scheduler_cache, token, now) else { break };

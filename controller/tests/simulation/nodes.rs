@@ -4,11 +4,11 @@
 use super::simulation::Fixture;
 use mechi_controller::api::change::{Deletion, UpdateScope};
 use mechi_controller::audit::journals::{Journals, Line};
-use mechi_controller::control::node::{Brake, Disruption, zone_of};
+use mechi_controller::controllers::node::{Brake, Disruption, zone_of};
 use mechi_controller::keys::{self, ObjectKey};
 use mechi_controller::kv::{Error, Guard, LeaseId, Revision, Txn};
 use mechi_controller::limits::HEARTBEAT_MS;
-use mechi_controller::sched::filter::keeps_out;
+use mechi_controller::scheduler::filter::keeps_out;
 use mechi_controller::types::meta::{Condition, set_condition};
 use mechi_controller::types::node::{Node, Taint};
 use mechi_controller::types::pod::Pod;

@@ -53,8 +53,7 @@ async fn pods_survive_the_migration_from_the_released_version() {
         let api = Api::new(kv.clone());
         let (cluster_id, revision, old) = under(&kv, "/registry/pods/").await;
         // Uids that the released version printed.
-        #[allow(deprecated, reason = "it is the released version's function")]
-        let uid = |item: &KeyValue| keys::uid(cluster_id, &item.key, item.created);
+        let uid = |item: &KeyValue| mechi_controller::identity::computed(cluster_id, &item.key, item.created);
         let wanted: Vec<String> = old.iter().map(uid).collect();
         assert_eq!(wanted.len(), 3);
 

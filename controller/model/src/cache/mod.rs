@@ -20,9 +20,7 @@ mod reflector;
 #[doc(hidden)]
 pub use entry::{Any, AnyChange, View};
 pub use object::{Cached, Object};
-#[allow(deprecated, reason = "programs written against version 0.1.0 use them")]
-pub use reflector::{Ask, Feed};
-pub use reflector::{Reflector, ReflectorCache, ReflectorCache as Mirror, Request};
+pub use reflector::{Reflector, ReflectorCache, Request};
 pub use update::Staged;
 
 use crate::keys::{Coord, Kind, ObjectKey};
@@ -160,27 +158,6 @@ impl Cache {
     /// The keys of all objects of a [`Kind`] whose owner references have this uid.
     pub fn dependents_of<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
         self.any_dependents(uid).filter(|key| !key.is_other())
-    }
-
-    /// The dependents of kind `T` of the existing objects that were created at revision `owner`.
-    #[deprecated(note = "use `owned_by`, with the owner's uid")]
-    pub fn owned<T: Cached>(&self, owner: Revision) -> impl Iterator<Item = &Stored<T>> {
-        self.uids_created_at(owner).flat_map(|uid| self.owned_by(uid))
-    }
-
-    /// The keys of all dependents of the existing objects that were created at revision `owner`.
-    #[deprecated(note = "use `dependents_of`, with the owner's uid")]
-    pub fn dependents(&self, owner: Revision) -> impl Iterator<Item = &ObjectKey> {
-        self.uids_created_at(owner).flat_map(|uid| self.dependents_of(uid))
-    }
-
-    fn uids_created_at(&self, revision: Revision) -> impl Iterator<Item = &str> {
-        self.entries
-            .values()
-            .filter_map(|entry| entry.object())
-            .filter(move |object| object.created() == revision)
-            .filter_map(Object::meta)
-            .map(|meta| meta.uid.as_str())
     }
 
     /// The pods that are bound to a node.

@@ -52,14 +52,6 @@ pub enum Request {
     Watch(Revision),
 }
 
-/// The name of [`Request`] in version 0.1.0.
-#[deprecated(note = "renamed to `Request`")]
-pub type Ask = Request;
-
-/// The name of [`Reflector`] in version 0.1.0.
-#[deprecated(note = "renamed to `Reflector`")]
-pub type Feed<M> = Reflector<M>;
-
 /// Lists and watches the store for a cache.
 ///
 /// # Examples

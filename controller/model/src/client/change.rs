@@ -33,12 +33,6 @@ pub trait Rules: Resource + Defaults + Validate {
     /// Clears the status, which clients may not set when they create an object.
     fn clear_status(&mut self);
 
-    /// The name of [`Rules::clear_status`] in version 0.1.0.
-    #[deprecated(note = "renamed to `clear_status`")]
-    fn begin(&mut self) {
-        self.clear_status();
-    }
-
     /// Whether the specs differ.
     fn spec_differs(&self, other: &Self) -> bool;
 
@@ -55,12 +49,6 @@ pub trait Rules: Resource + Defaults + Validate {
         txn
     }
 
-    /// The name of [`Rules::add_related_writes`] in version 0.1.0.
-    #[deprecated(note = "renamed to `add_related_writes`")]
-    fn beside(&self, txn: Txn) -> Txn {
-        self.add_related_writes(txn)
-    }
-
     /// Marks the object as terminating. Returns whether it stays until a node or a finalizer is done with it.
     fn begin_deletion(&mut self, grace: Option<i64>, now: Time) -> bool {
         let mut object = to_json(self);
@@ -68,12 +56,6 @@ pub trait Rules: Resource + Defaults + Validate {
             .expect("only a propagation policy can be invalid");
         *self = Self::deserialize(&object).expect("the marks of a deletion have the right types");
         write::is_held(&api_resource::<Self>(), &object)
-    }
-
-    /// The name of [`Rules::begin_deletion`] in version 0.1.0.
-    #[deprecated(note = "renamed to `begin_deletion`")]
-    fn begin_to_go(&mut self, grace: Option<i64>, now: Time) -> bool {
-        self.begin_deletion(grace, now)
     }
 }
 
@@ -228,22 +210,6 @@ pub fn make<T: Rules>(
     build_creation(object, uid, namespace, Some(owners), now)
 }
 
-/// Builds the transaction that creates an object with a random uid. It does not guard the owners: the garbage collector
-/// deletes the object if they are gone.
-///
-/// # Errors
-///
-/// Fails as [`make`] does, except that the owners need not exist.
-#[deprecated(note = "use `make`, which also guards the owners, or `Api::create`")]
-pub fn create<T: Rules>(
-    _cluster_id: u64,
-    object: T,
-    namespace: Option<&Stored<Namespace>>,
-    now: Time,
-) -> Result<(T, Txn), Status> {
-    build_creation(object, crate::identity::random_uid(), namespace, None, now)
-}
-
 fn build_creation<T: Rules>(
     mut object: T,
     uid: String,
@@ -278,17 +244,6 @@ pub enum UpdateScope {
     Spec,
     /// Only the status.
     Status,
-}
-
-/// The name of [`UpdateScope`] in version 0.1.0.
-#[deprecated(note = "renamed to `UpdateScope`")]
-pub type Half = UpdateScope;
-
-#[allow(non_upper_case_globals, reason = "it was a variant")]
-impl UpdateScope {
-    /// The name of [`UpdateScope::Spec`] in version 0.1.0.
-    #[deprecated(note = "renamed to `Spec`")]
-    pub const Wanted: Self = Self::Spec;
 }
 
 /// Builds the transaction that updates an object that was read; `None` if nothing changes.

@@ -70,10 +70,6 @@ pub struct KeyState {
     pub version: i64,
 }
 
-/// The name of [`KeyState`] in version 0.1.0.
-#[deprecated(note = "renamed to `KeyState`")]
-pub type Seen = KeyState;
-
 impl KeyState {
     /// The state of a key; all zeros if the key does not exist.
     pub fn of(item: Option<&KeyValue>) -> Self {

@@ -15,8 +15,6 @@ pub mod memory;
 mod local;
 
 pub use etcd::Etcd;
-#[allow(deprecated, reason = "programs written against version 0.1.0 use it")]
-pub use guard::Seen;
 pub use guard::{Guard, KeyState};
 pub use local::Local;
 pub(crate) use pages::{Pages, get, key_after};
@@ -103,10 +101,6 @@ pub enum WatchEvent {
         revision: Revision,
     },
 }
-
-/// The name of [`WatchEvent`] in version 0.1.0.
-#[deprecated(note = "renamed to `WatchEvent`")]
-pub type Event = WatchEvent;
 
 impl WatchEvent {
     /// The changed key.

@@ -23,10 +23,6 @@ pub struct IneffectiveField {
     pub is_unknown: bool,
 }
 
-/// The name of [`IneffectiveField`] in version 0.1.0.
-#[deprecated(note = "renamed to `IneffectiveField`")]
-pub type Stray = IneffectiveField;
-
 /// Parses an object.
 ///
 /// # Errors
@@ -123,12 +119,6 @@ pub fn ineffective_fields<T: Field>(object: &Value) -> Vec<IneffectiveField> {
     let mut found = Vec::new();
     collect_ineffective(object, T::shape(), "", 0, &mut found);
     found
-}
-
-/// The name of [`ineffective_fields`] in version 0.1.0.
-#[deprecated(note = "renamed to `ineffective_fields`")]
-pub fn strays<T: Field>(object: &Value) -> Vec<IneffectiveField> {
-    ineffective_fields::<T>(object)
 }
 
 /// Returns the shape of an object's field; `None` if the field is not checked.

@@ -3,8 +3,7 @@
 use super::object::object;
 use super::selector::Labels;
 use super::time::Time;
-use crate::keys::{self, Kind, ObjectKey};
-use crate::kv::Revision;
+use crate::keys::{Kind, ObjectKey};
 use std::collections::BTreeMap;
 
 // The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
@@ -105,14 +104,6 @@ impl OwnerReference {
     /// The owner's API group; empty for the core group.
     pub(crate) fn group(&self) -> &str {
         self.api_version.split_once('/').map_or("", |(group, _)| group)
-    }
-
-    /// Extracts the owner's creation revision from a uid that version 0.1.0 computed. Returns `None` if the uid does
-    /// not belong to this owner in this cluster.
-    #[deprecated(note = "a uid says nothing of the owner's creation: look the owner up")]
-    #[allow(deprecated, reason = "one deprecated item serves the other")]
-    pub fn created(&self, cluster_id: u64, namespace: &str) -> Option<Revision> {
-        keys::created_of(cluster_id, &self.key(namespace)?, &self.uid)
     }
 }
 

@@ -113,10 +113,6 @@ pub struct Stored<T> {
     pub modified: Revision,
 }
 
-/// The name of [`Stored`] in version 0.1.0.
-#[deprecated(note = "renamed to `Stored`")]
-pub type Held<T> = Stored<T>;
-
 impl<T> Clone for Stored<T> {
     fn clone(&self) -> Self {
         Self { object: self.object.clone(), created: self.created, modified: self.modified }

@@ -19,7 +19,7 @@ use mechi_model::json::Json;
 use mechi_model::keys::{self, Kind, ObjectKey};
 use mechi_model::kv::{Batch, Error, Etcd, KeyValue, Kv, Outcome, Page, Range, Revision, WatchEvent};
 use mechi_node::Network;
-use mechi_reconcile::control::Now;
+use mechi_reconcile::controllers::Now;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

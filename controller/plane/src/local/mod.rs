@@ -20,9 +20,3 @@ pub mod remote;
 
 pub use flags::Nodes;
 pub(crate) use in_memory::Plane;
-
-/// The released path of [`crate::explore`].
-#[deprecated(note = "use `explore`")]
-pub mod test {
-    pub use crate::explore::Test;
-}

@@ -1,7 +1,8 @@
 //! Runs all controllers on a store in memory, without faults: for tests.
 
 use super::Now;
-use super::manager::{Manager, PlanResult};
+use super::dispatch::{Dispatcher, PlanResult};
+use super::reconciler::Reconciler;
 use mechi_model::cache::{Cache, Change, Changes, ReflectorCache as _};
 use mechi_model::keys::{self, Kind};
 use mechi_model::kv::memory::Memory;
@@ -25,19 +26,30 @@ pub(crate) fn cache_of(store: &Memory) -> Cache {
     cache
 }
 
-/// Runs all controllers on all objects until nothing is written any more. Returns the final state.
+/// The controllers that these tests run.
+pub(crate) fn dispatcher() -> Dispatcher {
+    Dispatcher::new([
+        Reconciler::ReplicaSet,
+        Reconciler::Deployment,
+        Reconciler::Namespace,
+        Reconciler::Collector,
+        Reconciler::Node,
+    ])
+}
+
+/// Runs these controllers on all objects until nothing is written any more. Returns the final state.
 pub(crate) fn settle(kv: &Local) -> Cache {
     for _ in 0..100 {
         let cache = kv.with(|store| cache_of(store));
         let revision_before = kv.with(|store| store.revision());
 
-        let mut manager = Manager::default();
-        manager.changed(&cache, &all_as_new(&cache), Priority::Change);
-        while let Some((work, plan)) = manager.next(&cache, NOW) {
+        let mut dispatcher = dispatcher();
+        dispatcher.changed(&cache, &all_as_new(&cache), Priority::Change);
+        while let Some((work, plan)) = dispatcher.next(&cache, NOW) {
             for txn in &plan.txns {
                 kv.with(|store| store.txn(txn)).expect("the store takes it");
             }
-            manager.ended(&work, &PlanResult::Written(None), NOW);
+            dispatcher.ended(&work, &PlanResult::Written(None), NOW);
         }
 
         if kv.with(|store| store.revision()) == revision_before {

@@ -40,12 +40,8 @@ pub mod node;
 pub mod reconciler;
 mod triggers;
 pub mod dispatch;
-pub mod manager;
 
 pub use mechi_model::Now;
-
-// The name under which the module was released.
-pub use garbage_collector as collect;
 
 use mechi_model::cache::Cache;
 use mechi_model::keys::ObjectKey;
@@ -142,14 +138,6 @@ impl InvolvedObject {
         involved
     }
 }
-
-/// The name of [`Event`] in version 0.1.0.
-#[deprecated(note = "renamed to `Event`")]
-pub type Note = Event;
-
-/// The name of [`InvolvedObject`] in version 0.1.0.
-#[deprecated(note = "renamed to `InvolvedObject`")]
-pub type About = InvolvedObject;
 
 #[cfg(test)]
 pub(crate) mod fixture;

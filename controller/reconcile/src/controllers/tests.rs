@@ -2,7 +2,6 @@
 
 use super::dispatch::Dispatcher;
 use super::fixture::{NOW, cache_of, pods, settle};
-use super::manager::{Controller, Manager};
 use super::reconciler::Reconciler;
 use mechi_model::cache::ReflectorCache as _;
 use mechi_model::client::change::{Deletion, UpdateScope};
@@ -104,19 +103,19 @@ async fn an_unparsable_owner_keeps_its_dependents_until_it_is_deleted() {
     put(&kv, &key.to_string(), json!({"spec": {"replicas": "two"}})).await;
     let broken = kv.with(|store| cache_of(store));
     for pod in broken.keys(Kind::Pod).map(|(key, _)| key) {
-        assert!(Controller::Collector.reconcile(&broken, pod, NOW, 0).is_empty(), "{pod} stays");
+        assert!(Reconciler::Collector.reconcile(&broken, pod, NOW, 0).is_empty(), "{pod} stays");
     }
 
     // When the owner is deleted, its pods are queued, although its uid is unknown.
     assert_eq!(api.delete::<ReplicaSet>("a", key.name(), &Deletion::default(), NOW.time).await, Ok(true));
-    let (mut cache, mut manager) = (broken, Manager::default());
+    let (mut cache, mut dispatcher) = (broken, super::fixture::dispatcher());
     let (from, end) = (cache.at() + 1, keys::prefix_end(keys::ROOT).into());
     let batch = kv.with(|store| store.events(&keys::ROOT.into(), &end, from, usize::MAX)).expect("not compacted");
     let changes = cache.apply(batch);
-    manager.changed(&cache, &changes, Priority::Change);
+    dispatcher.changed(&cache, &changes, Priority::Change);
     let mut garbage = 0;
-    while let Some((work, plan)) = manager.next(&cache, NOW) {
-        garbage += usize::from(work.0 == Controller::Collector && work.1.kind == Kind::Pod && !plan.is_empty());
+    while let Some((work, plan)) = dispatcher.next(&cache, NOW) {
+        garbage += usize::from(work.0 == Reconciler::Collector && work.1.kind == Kind::Pod && !plan.is_empty());
     }
     assert_eq!(garbage, 2);
 }

@@ -40,10 +40,6 @@ pub enum Request {
     Write(Txn),
 }
 
-/// The name of [`Request`] in version 0.1.0.
-#[deprecated(note = "renamed to `Request`")]
-pub type Ask = Request;
-
 /// Records events.
 ///
 /// It knows at most [`EVENTS_KNOWN_MAX`] events, of which at most [`EVENTS_WAITING_MAX`] wait to be written. One

@@ -57,12 +57,6 @@ mod tests;
 
 pub use preemption::BY_SCHEDULER;
 
-/// The name of [`cache`] in version 0.1.0.
-#[deprecated(note = "renamed to `cache`")]
-pub mod view {
-    pub use super::cache::*;
-}
-
 use crate::controllers::{Event, Now};
 use batch::{Batch, Purpose};
 use cache::{CacheEvent, SchedulerCache};

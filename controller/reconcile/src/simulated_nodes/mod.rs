@@ -56,10 +56,6 @@ pub struct NodeTemplate {
     pub script: Script,
 }
 
-/// The name of [`NodeTemplate`] in version 0.1.0.
-#[deprecated(note = "renamed to `NodeTemplate`")]
-pub type Make = NodeTemplate;
-
 /// A fleet's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {

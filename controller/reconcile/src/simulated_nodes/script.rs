@@ -35,10 +35,6 @@ pub struct Fault {
     pub percent: u64,
 }
 
-/// The name of [`Fault`] in version 0.1.0.
-#[deprecated(note = "renamed to `Fault`")]
-pub type Mishap = Fault;
-
 impl Default for Script {
     fn default() -> Self {
         Self { start_ms: 100, ready_ms: Some(100), stop_ms: 100, fail: None, crash: None }

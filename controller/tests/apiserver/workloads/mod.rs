@@ -7,9 +7,9 @@ mod extremes;
 
 use crate::fixture::{Client, PODS, SERVICES};
 use mechi_controller::cache::{Cache, ReflectorCache as _};
-use mechi_controller::control::Now;
-use mechi_controller::control::dispatch::{Dispatcher, PlanResult};
-use mechi_controller::control::reconciler::Reconciler;
+use mechi_controller::controllers::Now;
+use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult};
+use mechi_controller::controllers::reconciler::Reconciler;
 use mechi_controller::json::Json;
 use mechi_controller::keys::{ROOT, prefix_end};
 use mechi_controller::kv::Range;

@@ -32,7 +32,7 @@ mod evict;
 
 pub use evict::BY_TAINT;
 pub(crate) use evict::{Stay, allowed_stay, delete_with_reason};
-pub use health::{has_heartbeat, has_heartbeat as is_heard, no_execute_taint, no_execute_taint as sick_taint};
+pub use health::{has_heartbeat, no_execute_taint};
 pub use zone::{Brake, Disruption, zone_of};
 
 use super::{Event, InvolvedObject, Now, Plan};

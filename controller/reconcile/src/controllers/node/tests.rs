@@ -356,8 +356,7 @@ fn a_users_no_execute_taint_evicts_at_once_despite_the_brake() {
 
 #[test]
 fn a_late_write_of_a_disruption_is_corrected_although_all_nodes_are_ready() {
-    use crate::controllers::manager::Manager;
-    let (mut rig, mut manager) = (Rig::new(&["", ""]), Manager::default());
+    let (mut rig, mut dispatcher) = (Rig::new(&["", ""]), crate::controllers::fixture::dispatcher());
     (0..2).for_each(|n| rig.silence(n));
     rig.settle(&[0, 1]);
     let stale = rig.cache.coord(&keys::brake(":")).expect("it was written").value.clone();
@@ -369,8 +368,8 @@ fn a_late_write_of_a_disruption_is_corrected_although_all_nodes_are_ready() {
     rig.write(&Txn::new().put(keys::brake(":"), stale));
     assert_eq!(rig.brake(":").state, Disruption::FullDisruption);
     let changes = mechi_model::cache::Changes { objects: Vec::new(), coords: vec![keys::Coord::Brake(":".to_owned())] };
-    manager.changed(&rig.cache, &changes, mechi_model::queue::Priority::Change);
-    let (_, plan) = manager.next(&rig.cache, rig.now).expect("a node is reconciled");
+    dispatcher.changed(&rig.cache, &changes, mechi_model::queue::Priority::Change);
+    let (_, plan) = dispatcher.next(&rig.cache, rig.now).expect("a node is reconciled");
     plan.txns.iter().for_each(|txn| drop(rig.write(txn)));
     assert_eq!(rig.brake(":").state, Disruption::Normal);
 }

@@ -58,7 +58,7 @@ pub struct SchedulerCache {
     /// The versions of the keys `ALL_BINDS` and `SPANNING_BINDS`, which order binds across nodes.
     binds_versions: BTreeMap<Bytes, i64>,
     /// A bit set of the changes that the scheduler has not handled yet, such as a changed volume. They are not reported
-    /// as [`CacheEvent`]s, because a new variant would break that released enum.
+    /// as [`CacheEvent`]s.
     other_changes: u8,
     elections: BTreeMap<Bytes, KeyValue>,
     interner: Interner,
@@ -85,14 +85,6 @@ pub enum CacheEvent {
     /// A node's allocation version changed.
     Placements(String),
 }
-
-/// The name of [`CacheEvent`] in version 0.1.0.
-#[deprecated(note = "renamed to `CacheEvent`")]
-pub type Told = CacheEvent;
-
-/// The name of [`SchedulerCache`] in version 0.1.0.
-#[deprecated(note = "renamed to `SchedulerCache`")]
-pub type View = SchedulerCache;
 
 impl SchedulerCache {
     /// The election's key.

@@ -29,9 +29,6 @@ use surveys::Surveys;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeIndex(pub u32);
 
-#[doc(hidden)]
-pub use self::NodeIndex as Place;
-
 impl NodeIndex {
     /// The node's position in a list that has an entry for each index.
     pub(super) fn position(self) -> usize {
