@@ -108,7 +108,8 @@ impl Bootstrap {
             "data directory {} is older than what its cluster knows of member {member:x}: its last start has the \
              serial number {}, and the cluster knows of {}{entries}. It is a restored backup or a copy, and has \
              forgotten votes and writes that the cluster relies on. If the member runs elsewhere with its newest data, \
-             leave this one stopped. {}",
+             leave this one stopped. If you are restoring the whole cluster, another member was not restored this \
+             time: restore it, too. {}",
             config.data_dir.display(),
             own.boot - 1,
             known.boot,
