@@ -6,7 +6,8 @@ from base64 import b64decode
 
 import pytest
 
-from test_undo import MARK, QUICKLY, plans, store  # noqa: F401 (fixtures)
+from conftest import Process
+from test_undo import MARK, PIPES, QUICKLY, plans, store  # noqa: F401 (fixtures)
 
 DEFINITION = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com"
 WIDGET = "example.com/widgets/shop/w"
@@ -25,7 +26,7 @@ def encrypted(key_name):
 
 def definition(*versions, uid="crd"):
     spec = {"scope": "Namespaced", "versions": [{"name": name} for name in versions]}
-    return item(uid, spec=spec, status={"storedVersions": versions[-1:]})
+    return item(uid, apiVersion="apiextensions.k8s.io/v1beta1", spec=spec, status={"storedVersions": versions[-1:]})
 
 
 def service(uid, ip, port):
@@ -226,18 +227,21 @@ def test_the_node_port_is_claimed_and_one_that_is_taken_during_the_question_is_l
 
 def test_objects_that_were_deleted_before_their_namespace_come_back_with_their_last_values(plane):
     own = {"secrets/shop/s": item("s"), "configmaps/shop/c": item("c", data="old")}
-    release = {"annotations": {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "default"}}
-    chart = {
-        "namespaces/shop": {"metadata": release | {"uid": "ns"}},
-        "clusterroles/r": {"metadata": release | {"uid": "r"}},
-    }
-    plane.put(own | chart | {"minions/n": item("n"), "pods/shop/replaced": item("p", "rs")})
-    plane.put({"pods/shop/replaced": None, "secrets/shop/s": None, "clusterroles/r": None, "minions/n": None})
+    release = {"annotations": {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "shop"}}
+    chart = {path: {"metadata": release | {"uid": path}} for path in ["clusterroles/r", "secrets/shop/s"]}
+
+    def record(status):
+        return {"secrets/shop/record": {"metadata": {"uid": "record", "labels": {"owner": "helm", "status": status}}}}
+
+    plane.put(own | chart | record("deployed") | {"minions/n": item("n"), "pods/shop/replaced": item("p", "rs")})
+    plane.put({"pods/shop/replaced": None} | record("uninstalling"))
+    plane.put(dict.fromkeys([*chart, "minions/n", "secrets/shop/record"]))
     plane.put({"configmaps/shop/c": item("c", data="new"), "configmaps/shop/late": item("l")})
     plane.delete_namespace(["configmaps/shop/c", "configmaps/shop/late"])
 
     assert plane.undo() == {"clusterroles/r": "outside"}
     assert plane.get("secrets/shop/s") and plane.get("configmaps/shop/late")
+    assert plane.get("secrets/shop/record")["metadata"]["labels"]["status"] == "deployed"
     assert plane.get("configmaps/shop/c")["data"] == "new" and not plane.get("pods/shop/replaced")
 
 
@@ -275,11 +279,9 @@ def test_an_encrypted_object_of_a_resource_with_the_name_of_the_namespace_is_not
     assert not plane.get("example.com/shop/lost")
 
 
-def test_what_the_api_does_not_return_is_taken_back(plane, tmp_path, monkeypatch):
-    own = {"secrets/shop/good": encrypted("a"), "secrets/shop/retired": encrypted("b")}
-    plane.put(own)
-    plane.delete_namespace(own)
-
+@pytest.fixture
+def kubectl(plane, tmp_path, monkeypatch):
+    """Stands in for a cluster that can read the Secret `good`, and whose namespace `shop` is terminating."""
     revision = plane.store.history("/registry/namespaces/default")[0][-1]["revision"]
     default = {"kind": "Namespace", "metadata": {"uid": "default", "resourceVersion": str(revision)}}
     secrets = {"kind": "List", "items": [{"metadata": {"name": "good"}}]}
@@ -287,16 +289,52 @@ def test_what_the_api_does_not_return_is_taken_back(plane, tmp_path, monkeypatch
         case "$*" in
           *"kubeconfig other "*) echo '{json.dumps(default).replace("default", "other")}' ;;
           *"namespaces default") echo '{json.dumps(default)}' ;;
-          *"=shop -- secrets good retired") echo '{json.dumps(secrets)}'; echo 'no matching key' >&2; exit 1 ;;
-        esac""")
+          *"namespaces shop") echo '{json.dumps({"metadata": MARK | {"name": "shop"}})}' ;;
+          *"=shop -- secrets good"*) echo '{json.dumps(secrets)}' ;;
+        esac
+        case "$*" in *retired) echo 'no matching key' >&2; exit 1 ;; esac""")
     (tmp_path / "kubectl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+
+
+def test_what_the_api_does_not_return_is_taken_back(plane, kubectl):
+    own = {"secrets/shop/good": encrypted("a"), "secrets/shop/retired": encrypted("b")}
+    plane.put(own)
+    plane.delete_namespace(own)
 
     assert "names another cluster" in plane.store.undo(f"--namespace shop --kubeconfig other {QUICKLY}", 1)
     assert not plane.get("namespaces/shop")
     said = plane.store.undo(f"--namespace shop --kubeconfig own {QUICKLY} -w json", 6)
     assert plane.left(said) == {"secrets/shop/retired": "unreadable"} and "no matching key" in said
     assert plane.get("secrets/shop/good") and not plane.get("secrets/shop/retired")
+
+    # As if an undo had been killed before it read this back, and its plan were lost.
+    plane.put({"secrets/shop/retired": encrypted("b")})
+    assert plane.undo("--namespace shop --kubeconfig own") == {"secrets/shop/retired": "stranded"}
+    assert plane.undo() == dict.fromkeys(own, "unverified")
+
+
+def test_the_api_tells_whether_an_encrypted_namespace_is_terminating(plane, kubectl):
+    good = plane.put({"namespaces/shop": encrypted("a"), "pods/shop/p": item("p")})
+    words = f"--namespace shop --only-deleted --to {good}"
+    plane.put({"namespaces/shop": encrypted("a") + b"marked", "pods/shop/p": None})
+    assert "may be terminating: give --kubeconfig" in plane.store.undo(f"{words} {QUICKLY}", 1)
+    assert plane.undo(f"{words} --kubeconfig own") == {}
+    assert plane.get("namespaces/shop") == encrypted("a") and plane.get("pods/shop/p")
+
+    plane.put({"namespaces/shop": None, "pods/shop/p": None})
+    assert plane.undo(words) == {"namespaces/shop": "unverified", "pods/shop/p": "dependent"}
+
+
+def test_the_removal_of_a_terminating_namespace_by_a_killed_undo_is_no_later_deletion(plane):
+    plane.put({"pods/shop/p": item("p")})
+    marked = plane.put({"namespaces/shop": item("ns", marked=True), "pods/shop/p": None})
+    with Process(plane.store.line("undo --namespace shop --yes --pause=1h"), **PIPES) as undo:
+        assert any("step 2 of" in line for line in undo.stdout)
+
+    plane.store.ctl(f"compaction {marked}")
+    assert "this finishes the plan" in plane.store.undo(f"--namespace shop {QUICKLY}")
+    assert plane.get("namespaces/shop") and plane.get("pods/shop/p")
 
 
 def test_the_objects_that_are_left_are_saved_for_their_owner_alone(plane, tmp_path):
@@ -305,6 +343,7 @@ def test_the_objects_that_are_left_are_saved_for_their_owner_alone(plane, tmp_pa
     plane.delete_namespace([CLAIM])
 
     assert "--save-left=FILE saves" in plane.store.undo("--namespace shop --dry-run")
+    plane.store.undo(f"--namespace shoe --dry-run --save-left {file}", 1)
     plane.store.undo(f"--namespace shop --dry-run --save-left {file}")
     assert json.loads(file.read_text()) == wanted and file.stat().st_mode & 0o777 == 0o600
-    assert "File exists" in plane.store.undo(f"--namespace shop --dry-run --save-left {file}", 1)
+    assert "exists: name a new file" in plane.store.undo(f"--namespace shop --dry-run --save-left {file}", 1)

@@ -96,7 +96,8 @@ pub(crate) const UNDO_DELETION_GAP_MAX: Duration = Duration::from_secs(120);
 /// How many times an undo moves to an earlier state because its key or namespace was already terminating. A deletion
 /// that spans several backups needs one move per backup. At the limit, the undo fails.
 pub(crate) const UNDO_STEPS_BACK_MAX: usize = 32;
-/// The memory for the values that were written while a namespace's objects were deleted. At the limit, the undo fails.
+/// The memory for the values that were written while a namespace's objects were deleted, and again for the missing
+/// objects of Helm outside of it. At the limit, the undo fails.
 pub(crate) const UNDO_SERIES_BYTES_MAX: usize = 256 << 20;
 /// How many folders an undo reads to find kube-apiserver's prefix. At the limit, it asks for `--prefix`. It also caches
 /// the answers for that many folders.

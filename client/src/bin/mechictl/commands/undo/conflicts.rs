@@ -128,7 +128,9 @@ impl<'a> Checker<'a> {
 
                 let owners = object.as_ref().map_or(&[][..], |object| &object.owners);
                 let lacks_owners = !owners.is_empty() && owners.iter().all(|owner| gone.contains(owner));
-                let lacks_needed = self.needs.get(&key).is_some_and(|needed| is_left(verdicts, needed));
+                let namespace = change.place().filter(|_| change.is_returning).and_then(Place::namespace_key);
+                let mut needed = self.needs.get(&key).copied().into_iter().chain(namespace.map(|key| hash(&key)));
+                let lacks_needed = needed.any(|needed| is_left(verdicts, &needed));
                 if (lacks_owners || lacks_needed) && !change.is_kept && !is_left(verdicts, &key) {
                     verdicts.insert(key, Left::Dependent);
                     has_changed = true;

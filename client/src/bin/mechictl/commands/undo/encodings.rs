@@ -33,7 +33,10 @@ impl Encoding {
         let api_version = Object::read(value).map(|object| object.api_version).unwrap_or_default();
         let version = api_version.rsplit('/').next().unwrap_or_default();
         let is_prerelease = version.contains("alpha") || version.contains("beta");
-        if is_prerelease && place.definition_key().is_none() { Self::Prerelease(api_version) } else { Self::Plain }
+
+        // Custom resources have the versions of their definition, and definitions are stored as `v1beta1` for good.
+        let is_extension = place.resource.contains(&b'.');
+        if is_prerelease && !is_extension { Self::Prerelease(api_version) } else { Self::Plain }
     }
 }
 

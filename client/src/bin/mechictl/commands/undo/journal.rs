@@ -71,6 +71,9 @@ pub(super) struct Settled {
     /// The keys of the Kubernetes objects that were given up since the previous record.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub(super) left: Vec<Bytes>,
+    /// The revision at which the undo itself has last deleted a key, or 0.
+    #[prost(int64, tag = "3")]
+    pub(super) deleted_at: i64,
 }
 
 /// The file of one undo, which this process has locked.
@@ -192,9 +195,10 @@ fn read_plan(reader: &mut BufReader<File>, changes: u64, report: &mut Report) ->
 fn read_progress(reader: &mut BufReader<File>, file: &File) -> io::Result<Settled> {
     let mut progress = Settled::default();
     let mut end = reader.stream_position()?;
-    while let Ok(Settled { changes, left }) = read_record(reader) {
+    while let Ok(Settled { changes, left, deleted_at }) = read_record(reader) {
         progress.changes = progress.changes.max(changes);
         progress.left.extend(left);
+        progress.deleted_at = progress.deleted_at.max(deleted_at);
         end = reader.stream_position()?;
     }
 

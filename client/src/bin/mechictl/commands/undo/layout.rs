@@ -60,6 +60,12 @@ impl<'a> Place<'a> {
         [self.root, self.resource, b"/"].concat()
     }
 
+    /// The key of the object's namespace, if it has one.
+    pub(super) fn namespace_key(self) -> Option<Bytes> {
+        let place = Place { resource: NAMESPACES, namespace: b"", name: self.namespace, ..self };
+        (!self.namespace.is_empty()).then(|| place.key())
+    }
+
     /// For a custom resource, the key of its definition.
     pub(super) fn definition_key(self) -> Option<Bytes> {
         let (group, plural) = str::from_utf8(self.resource).ok()?.split_once('/')?;

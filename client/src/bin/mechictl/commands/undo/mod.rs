@@ -8,7 +8,7 @@
 //! In reading order:
 //! - which keys: `scope`, and `layout` for those of Kubernetes;
 //! - which old state: `old`, `deletion` and `series`, read through `source` and `file`;
-//! - the difference: `planner` and `plan`, and whether it fits: `quotas` and `room`;
+//! - the difference: `planner`, `releases` and `plan`, and whether it fits: `quotas` and `room`;
 //! - what Kubernetes forbids: `namespaces` and `conflicts`, with `objects`, `encodings`, `addresses` and `read_back`;
 //! - the writes: `order`, `verify`, `write` (guarded transactions) and `journal` (resuming); the output: `report`.
 
@@ -27,6 +27,7 @@ mod plan;
 mod planner;
 mod quotas;
 mod read_back;
+mod releases;
 mod report;
 mod room;
 mod scope;
@@ -57,10 +58,9 @@ use report::Report;
 use scope::Scope;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io::{BufRead, IsTerminal, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 use verify::Verifier;
 
@@ -104,7 +104,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     // A file or a pipe may be a log, which no secret must reach.
     let shows_values = call.flags.on("values") || std::io::IsTerminal::is_terminal(&std::io::stdout());
-    let mut report = Report::new(is_json, is_dry_run, shows_values, create_saved(call)?);
+    let mut report = Report::new(is_json, is_dry_run, shows_values, save_to(call)?);
     let prepared = until_signal(prepare(call, &session, &mut wanted, &mut report))
         .await
         .map_err(|why| Exit::new(ERROR, format!("{why}\nNothing was changed.")))?;
@@ -115,15 +115,14 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     if report.has_left_keys() && !is_dry_run { Err(Exit::silent(INCOMPLETE)) } else { Ok(()) }
 }
 
-/// Creates the file of `--save-left`. Only its owner may read it, since objects may hold secrets.
-fn create_saved(call: &Call) -> Result<Option<File>, Exit> {
-    if !call.flags.changed("save-left") {
-        return Ok(None);
+/// Reads `--save-left`, which must not replace a file.
+fn save_to(call: &Call) -> Result<Option<PathBuf>, Exit> {
+    let given = call.flags.bytes("save-left");
+    let path = PathBuf::from(OsStr::from_bytes(given));
+    if path.symlink_metadata().is_ok() {
+        return Err(Exit::new(ERROR, format!("--save-left: {} exists: name a new file", shown(given))));
     }
-
-    let path = call.flags.bytes("save-left");
-    let created = File::options().write(true).create_new(true).mode(0o600).open(OsStr::from_bytes(path));
-    created.map(Some).map_err(|error| Exit::new(ERROR, format!("--save-left: create {}: {error}", shown(path))))
+    Ok(call.flags.changed("save-left").then_some(path))
 }
 
 /// Writes the plan's changes to the cluster. Removes the journal only if the undo finishes.
@@ -293,12 +292,8 @@ async fn check_api(session: &Session, api: Option<&Api>, plan: &mut Plan) -> Res
 
 fn announce_resumption(journal: &Journal) {
     let began = moment::time(journal.head.began_ms);
-    let settled = journal.earlier.as_ref().map_or(0, |earlier| earlier.changes);
     let path = journal.path.display();
-    complain(&format!(
-        "this finishes the plan of {began}, of which at least {settled} keys were done. To compare all keys anew, \
-         delete {path}"
-    ));
+    complain(&format!("this finishes the plan of {began}, which is in {path}"));
 }
 
 /// Returns whether there is something to write. Fails if the user may not write the keys, or does not agree.
@@ -330,7 +325,8 @@ async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal)
         return Ok(());
     }
 
-    let doubt = match deletion::since(session, &wanted.scope, journal.head.planned_at).await? {
+    let own_deletion = journal.earlier.as_ref().map_or(0, |earlier| earlier.deleted_at);
+    let doubt = match deletion::since(session, &wanted.scope, journal.head.planned_at.max(own_deletion)).await? {
         Since::NoDeletion => return Ok(()),
         Since::Deletion(later) => format!("revision {later} has deleted such keys since"),
         Since::Unknown(_) => "a compaction hides whether keys were deleted since".to_owned(),

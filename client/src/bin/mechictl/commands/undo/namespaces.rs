@@ -3,7 +3,7 @@
 //! Only an undo of the whole namespace can restore such objects, since it tracks all of them and restores the
 //! Namespace object too.
 
-use super::layout::{NAMESPACES, Place};
+use super::layout::NAMESPACES;
 use super::objects;
 use super::plan::Change;
 use super::source::retried;
@@ -37,13 +37,10 @@ impl Namespaces {
     /// Notes the namespace that `change` restores, or into which it restores an object.
     pub(super) fn add_returning(&mut self, change: &Change, selection: &Keys) -> Result<(), String> {
         let Some(place) = change.place() else { return Ok(()) };
-        let name = if place.resource == NAMESPACES { place.name } else { place.namespace };
-        if name.is_empty() {
-            return Ok(());
-        }
+        let own_key = (place.resource == NAMESPACES).then(|| change.key.clone());
+        let Some(namespace_key) = own_key.or(place.namespace_key()) else { return Ok(()) };
 
-        self.affected.insert(objects::hash(name));
-        let namespace_key = Place { resource: NAMESPACES, namespace: b"", name, ..place }.key();
+        self.affected.insert(objects::hash(objects::name(&namespace_key)));
         if !contains(selection, &namespace_key) {
             self.unselected_keys.insert(namespace_key.to_vec());
         }

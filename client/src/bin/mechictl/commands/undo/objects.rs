@@ -16,9 +16,15 @@ const OBJECT_METADATA: u32 = 1;
 const METADATA_NAMESPACE: u32 = 3;
 const METADATA_UID: u32 = 5;
 const METADATA_DELETION_TIMESTAMP: u32 = 9;
+const METADATA_LABELS: u32 = 11;
 const METADATA_OWNERS: u32 = 13;
 const OWNER_UID: u32 = 4;
+const ENTRY_KEY: u32 = 1;
+const ENTRY_VALUE: u32 = 2;
 const KMS_KEY_ID: u32 = 2;
+
+/// The labels with which Helm marks its record of a release before it deletes the first object.
+const UNINSTALLING: [(&str, &str); 2] = [("owner", "helm"), ("status", "uninstalling")];
 
 /// The beginning of an encrypted value. The provider, its version and the key's name follow, each with a colon.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -31,7 +37,7 @@ pub(super) struct Object {
     pub(super) namespace: Vec<u8>,
     pub(super) uid: u64,
     pub(super) owners: Vec<u64>,
-    /// It has a `deletionTimestamp`: its deletion has begun, and controllers will finish it.
+    /// Its deletion has begun: it has a `deletionTimestamp`, or it is the record of a release that Helm uninstalls.
     pub(super) is_terminating: bool,
 }
 
@@ -70,13 +76,20 @@ impl Object {
         let uid = field(metadata, METADATA_UID).filter(|uid| !uid.is_empty())?;
         let owner_uids = owner_references(metadata)?.into_iter().filter_map(|owner| field(owner, OWNER_UID));
 
+        let labels = Vec::from_iter(fields(metadata)?.into_iter().filter(|field| field.number == METADATA_LABELS));
+        let has_label = |(key, value): (&str, &str)| {
+            let entry = labels.iter().find(|entry| field(entry.payload, ENTRY_KEY) == Some(key.as_bytes()));
+            entry.is_some_and(|entry| field(entry.payload, ENTRY_VALUE) == Some(value.as_bytes()))
+        };
+        let has_timestamp = field(metadata, METADATA_DELETION_TIMESTAMP).is_some_and(|time| !time.is_empty());
+
         Some(Self {
             api_version: String::from_utf8_lossy(api_version).into_owned(),
             kind: String::from_utf8_lossy(kind).into_owned(),
             namespace: field(metadata, METADATA_NAMESPACE).unwrap_or_default().to_vec(),
             uid: hash(uid),
             owners: owner_uids.map(hash).collect(),
-            is_terminating: field(metadata, METADATA_DELETION_TIMESTAMP).is_some_and(|time| !time.is_empty()),
+            is_terminating: has_timestamp || UNINSTALLING.into_iter().all(has_label),
         })
     }
 
@@ -87,6 +100,7 @@ impl Object {
         let object: Value = serde_json::from_slice(value).ok()?;
         let metadata = &object["metadata"];
         let uid = |of: &Value| Some(hash(of["uid"].as_str()?.as_bytes()));
+        let has_label = |(key, value): (&str, &str)| metadata["labels"][key] == value;
 
         Some(Self {
             api_version: object["apiVersion"].as_str().unwrap_or_default().to_owned(),
@@ -94,7 +108,7 @@ impl Object {
             namespace: metadata["namespace"].as_str().unwrap_or_default().into(),
             uid: uid(metadata)?,
             owners: metadata["ownerReferences"].as_array().into_iter().flatten().filter_map(uid).collect(),
-            is_terminating: !metadata["deletionTimestamp"].is_null(),
+            is_terminating: !metadata["deletionTimestamp"].is_null() || UNINSTALLING.into_iter().all(has_label),
         })
     }
 }
@@ -117,13 +131,6 @@ pub(super) fn json(value: &[u8]) -> Option<Value> {
         Some(envelope) => mechi_kubernetes::decode(envelope).ok(),
         None => serde_json::from_slice(&value).ok().filter(Value::is_object),
     }
-}
-
-/// The namespace and the name of the Helm release that has created an object.
-pub(super) fn helm_release(value: &[u8]) -> Option<String> {
-    let object = json(value)?;
-    let annotation = |name| object["metadata"]["annotations"][name].as_str();
-    Some(format!("{}/{}", annotation("meta.helm.sh/release-namespace")?, annotation("meta.helm.sh/release-name")?))
 }
 
 /// For an encrypted value, what identifies its key: the provider, the key's name, and with KMS v2 the remote key's id.

@@ -145,7 +145,7 @@ impl Chooser<'_> {
 
         match (Chooser { origin: Some(backups), ..*self }.choose(to).await, partial) {
             (Err(Miss::NotFound(why) | Miss::Failed(why)), Some(partial)) => {
-                complain(&why);
+                complain(&format!("{why}. The undo goes on with the history that the cluster still has"));
                 Ok(partial)
             }
             (chosen, _) => chosen,
@@ -179,7 +179,8 @@ impl Chooser<'_> {
         if deletion.is_some() && is_container && subject.is_some_and(|record| Object::read(&record.value).is_none()) {
             return Err(Miss::Failed(format!(
                 "{what} cannot be read, as when it is encrypted, so the beginning of its deletion is unknown: give \
-                 --only-deleted, and --to a revision before the put that marked it, which `mechictl history` lists"
+                 --only-deleted, --kubeconfig, and --to a revision before the put that marked it, which \
+                 `mechictl history` lists"
             )));
         }
 

@@ -299,7 +299,7 @@ impl Run<'_> {
 enum Occupancy {
     /// The planned object itself, so there is nothing to write.
     AlreadyStored,
-    /// Nothing, the object while it is terminating, or the version that the plan expects to replace. We may write the key.
+    /// Nothing, the terminating object, or the version that the plan expects to replace. We may write the key.
     Free,
     /// Something that another client has written since.
     Taken,

@@ -11,12 +11,14 @@
 //! Kubernetes erase its volume.
 
 use super::conflicts::Checker;
-use super::layout::{self, Roots};
+use super::encodings::Encodings;
+use super::layout::{self, Place, Roots};
 use super::namespaces::Namespaces;
 use super::objects::{self, Object};
 use super::old::{Goal, Old};
 use super::plan::{Change, Plan};
 use super::read_back::Api;
+use super::releases::Releases;
 use super::report::{Left, Progress, Report};
 use super::scope::Scope;
 use super::source::{Pages, retried};
@@ -41,7 +43,7 @@ pub(super) async fn plan(
     scope: &Scope,
     report: &mut Report,
 ) -> Result<Plan, String> {
-    let mut planner = Planner::new(session, scope, &mut old, report).await?;
+    let mut planner = Planner::new(session, api, scope, &mut old, report).await?;
     let mut progress = Progress::new();
     let mut compared_count = 0_u64;
 
@@ -66,17 +68,18 @@ pub(super) async fn plan(
 
         if planner.covers(&key) {
             planner.compare(key, then.as_ref(), now.as_ref()).await?;
-        } else if let (Some(then), None) = (&then, &now) {
-            planner.note_missing_outside(then)?;
+        } else if let (Some(then), None) = (then, now) {
+            planner.releases.add_outside(then)?;
         }
     }
 
     planner.check_selection(old.revision()).await?;
-    planner.finish(api).await
+    planner.finish().await
 }
 
 struct Planner<'a> {
     session: &'a Session,
+    api: Option<&'a Api>,
     scope: &'a Scope,
     goal: Goal,
     /// See [`Old::shared_until`].
@@ -86,8 +89,8 @@ struct Planner<'a> {
     draft: Plan,
 
     container: Fate,
-    /// The Helm release that the container was part of.
-    release: Option<String>,
+    releases: Releases,
+    encodings: Encodings<'a>,
     has_matched: bool,
     roots: Roots,
     namespaces: Namespaces,
@@ -110,35 +113,55 @@ enum Fate {
     SuccessorTerminating,
 }
 
+impl Fate {
+    async fn of(session: &Session, api: Option<&Api>, scope: &Scope, old: &mut Old) -> Result<Self, String> {
+        let Some(container) = scope.whole_container() else { return Ok(Self::AtRest) };
+        let keys = Keys::one(container.key.clone());
+        old.select(&keys);
+        let then = old.next().await?;
+        let now = Pages::present(session, &keys).next().await?;
+        let Some(now) = now.filter(|now| then.as_ref().is_none_or(|then| then.value != now.value)) else {
+            return Ok(Self::AtRest);
+        };
+
+        let is_terminating = match (objects::encryption_key(&now.value), api) {
+            (None, _) => objects::is_terminating(&now.value),
+            (Some(_), Some(api)) => !api.require(container.place()).await?["metadata"]["deletionTimestamp"].is_null(),
+            (Some(_), None) => {
+                let what = scope.describe();
+                return Err(format!(
+                    "{what} is encrypted and has changed, so it may be terminating: give --kubeconfig"
+                ));
+            }
+        };
+
+        Ok(match then {
+            _ if !is_terminating => Self::AtRest,
+            Some(then) if is_same(&then, &now, old.shared_until) => Self::BeingEmptied,
+            _ => Self::SuccessorTerminating,
+        })
+    }
+}
+
 impl<'a> Planner<'a> {
     async fn new(
         session: &'a Session,
+        api: Option<&'a Api>,
         scope: &'a Scope,
         old: &mut Old,
         report: &'a mut Report,
     ) -> Result<Self, String> {
-        let mut container = Fate::AtRest;
-        let mut release = None;
-        if let Some(keys) = scope.whole_container().map(|container| Keys::one(container.key.clone())) {
-            old.select(&keys);
-            let then = old.next().await?;
-            release = then.as_ref().and_then(|then| objects::helm_release(&then.value));
-            let now = Pages::present(session, &keys).next().await?;
-            if let Some(now) = now.filter(|now| objects::is_terminating(&now.value)) {
-                let is_same = then.is_some_and(|then| is_same(&then, &now, old.shared_until));
-                container = if is_same { Fate::BeingEmptied } else { Fate::SuccessorTerminating };
-            }
-        }
-
         Ok(Self {
             session,
+            api,
             scope,
             goal: old.goal,
             shared_until: old.shared_until,
             report,
             draft: Plan::new()?,
-            container,
-            release,
+            container: Fate::of(session, api, scope, old).await?,
+            releases: Releases::default(),
+            encodings: Encodings::new(session, old.shared_until),
             has_matched: false,
             roots: Roots::default(),
             namespaces: Namespaces::default(),
@@ -154,15 +177,6 @@ impl<'a> Planner<'a> {
             Some(container) if !container.is_namespace() && self.goal == Goal::State => container.key == key,
             _ => self.scope.covers(key),
         }
-    }
-
-    /// Reports a missing object outside of the container if it was part of the same release, like a ClusterRole.
-    fn note_missing_outside(&mut self, then: &KeyValue) -> Result<(), String> {
-        // Controllers copy annotations to the dependents, which their owner makes anew.
-        let is_listed = self.release.is_some()
-            && objects::helm_release(&then.value) == self.release
-            && Object::read(&then.value).is_some_and(|object| object.owners.is_empty());
-        if is_listed { self.report.left(&then.key, Some(&then.value), Left::Outside) } else { Ok(()) }
     }
 
     /// Plans one key, from its old state `then` and its present state `now`.
@@ -182,6 +196,12 @@ impl<'a> Planner<'a> {
             ..Change::default()
         };
         change.is_kept = change.is_in_effect(now);
+        if change.is_kept && self.shared_until > 0 && now.is_some_and(|now| now.create_revision > self.shared_until) {
+            self.check_restored(&change).await?;
+        }
+        if let Some(then) = then.filter(|_| self.scope.container.is_some() && self.is_lost(now)) {
+            self.releases.add_inside(&then.value);
+        }
         if !self.is_wanted(&change, then, now)? {
             return Ok(());
         }
@@ -195,6 +215,27 @@ impl<'a> Planner<'a> {
             self.namespaces.add_returning(&change, &self.scope.keys)?;
         }
         self.draft.add(&change)
+    }
+
+    /// Checks an encrypted object that an earlier undo has written, since that one may have been killed before it read
+    /// the object back. It is only reported: a failure of kubectl must not delete an object that is in use by now.
+    async fn check_restored(&mut self, change: &Change) -> Result<(), String> {
+        let Some(value) = change.value.as_ref().filter(|value| objects::encryption_key(value).is_some()) else {
+            return Ok(());
+        };
+        let root = &change.key[..self.root_bytes(change).await? as usize];
+        let Some(place) = Place::parse(root, &change.key).filter(|_| !root.is_empty()) else { return Ok(()) };
+        if self.encodings.is_proven(place, value).await? {
+            return Ok(());
+        }
+
+        match self.api {
+            None => self.leave(change, Left::Unverified),
+            Some(api) if api.get(place.resource, place.namespace, &[place.name]).await?.is_empty() => {
+                self.leave(change, Left::Stranded)
+            }
+            Some(_) => Ok(()),
+        }
     }
 
     /// Whether a key is missing, or its deletion is in progress.
@@ -329,15 +370,19 @@ impl<'a> Planner<'a> {
     }
 
     /// Takes the changes that conflict with today's cluster out of the draft, and shows the others.
-    async fn finish(mut self, api: Option<&Api>) -> Result<Plan, String> {
-        let checker = Checker::new(self.session, api, self.shared_until);
+    async fn finish(mut self) -> Result<Plan, String> {
+        for record in self.releases.missing_outside() {
+            self.report.left(&record.key, Some(&record.value), Left::Outside)?;
+        }
+
+        let checker = Checker::new(self.session, self.api, self.shared_until);
         let verdicts = checker.check(&mut self.draft, std::mem::take(&mut self.gone)).await?;
 
         let mut plan = Plan::new()?;
         for change in self.draft.read()? {
             let mut change = change?;
             match verdicts.get(&objects::hash(&change.key)) {
-                Some(Left::Unverified) if api.is_some() => change.is_unverified = true,
+                Some(Left::Unverified) if self.api.is_some() => change.is_unverified = true,
                 Some(why) => {
                     self.leave(&change, *why)?;
                     continue;

@@ -39,13 +39,13 @@ impl Api {
     /// Checks that the API server answers, and keeps its objects below `root` in this store.
     pub(super) async fn check_serves(&self, session: &Session, root: &[u8]) -> Result<(), String> {
         let place = Place { root, resource: NAMESPACES, namespace: b"", name: b"default" };
-        let served = self.run(NAMESPACES, &[], &[place.name]).await?.complete()?;
+        let served = self.require(place).await?;
         let stored = retried(session, async || session.client.get(place.key()).await).await;
         let stored =
             stored.map_err(|error| format!("read {}: {}", shown(&place.key()), session.error_message(&error)))?;
 
         // An encrypted namespace has no uid to compare, and the revisions of two new clusters are often equal.
-        let is_same = served.first().zip(stored).is_some_and(|(served, stored)| {
+        let is_same = stored.is_some_and(|stored| {
             let has_revision = served["metadata"]["resourceVersion"].as_str() == Some(&stored.mod_revision.to_string());
             let stored = objects::json(&stored.value);
             has_revision && stored.is_none_or(|stored| stored["metadata"]["uid"] == served["metadata"]["uid"])
@@ -54,6 +54,12 @@ impl Api {
             return Err(format!("--kubeconfig names another cluster than the one below {}", shown(root)));
         }
         Ok(())
+    }
+
+    /// Returns an object that has no namespace, or fails.
+    pub(super) async fn require(&self, place: Place<'_>) -> Result<Value, String> {
+        let mut objects = self.run(place.resource, &[], &[place.name]).await?.complete()?;
+        objects.pop().ok_or_else(|| format!("kubectl has not returned {}", shown(&place.key())))
     }
 
     /// Returns those of the named objects that the API server can read. It says why the others are missing.

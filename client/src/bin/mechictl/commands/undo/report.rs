@@ -12,7 +12,9 @@ use bytes::Bytes;
 use mechi_text::quote::quote;
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
 use std::time::Instant;
 
 /// Why a key is *left*, that is, not restored to its old state.
@@ -30,6 +32,7 @@ pub(super) enum Left {
     Outside,
     Unverified,
     Unreadable,
+    Stranded,
     Encrypted,
     Definition,
     Address,
@@ -81,6 +84,13 @@ impl Left {
                     "if an object's encryption key was retired, add it to the end of kube-apiserver's keys, and repeat",
                 ),
             ),
+            Self::Stranded => (
+                "stranded",
+                "an earlier undo has written it, and Kubernetes does not return it",
+                Some(
+                    "if kubectl says that it cannot decrypt an object, add its retired key, or use `mechictl del KEY`",
+                ),
+            ),
             Self::Encrypted => ("encrypted", "its binding is encrypted, and a wrong one could lose a volume", None),
             Self::Definition => (
                 "definition",
@@ -119,14 +129,15 @@ pub(super) struct Report {
     pub(super) left: u64,
     /// What to do about the keys that were left since advice was last printed.
     advice: BTreeSet<&'static str>,
-    /// The file of `--save-left`.
+    /// The path of `--save-left`, and its file from the first object on.
+    save_to: Option<PathBuf>,
     saved: Option<File>,
     /// The revision of the last write.
     pub(super) revision: i64,
 }
 
 impl Report {
-    pub(super) fn new(is_json: bool, shows_all: bool, shows_values: bool, saved: Option<File>) -> Self {
+    pub(super) fn new(is_json: bool, shows_all: bool, shows_values: bool, save_to: Option<PathBuf>) -> Self {
         Self {
             is_json,
             shows_values,
@@ -136,7 +147,8 @@ impl Report {
             written: 0,
             left: 0,
             advice: BTreeSet::new(),
-            saved,
+            save_to,
+            saved: None,
             revision: 0,
         }
     }
@@ -213,17 +225,28 @@ impl Report {
             say!("left     {}  {text}", shown(key));
         }
 
-        let object = old.filter(|old| objects::is_object(old)).and_then(|old| objects::json(old));
-        match (object, &mut self.saved) {
-            (Some(object), Some(file)) => {
-                let text = format!("{object:#}\n");
-                file.write_all(text.as_bytes()).map_err(|error| format!("write to --save-left: {error}"))?;
-            }
-            (Some(_), None) => {
-                self.advice.insert("--save-left=FILE saves the objects that are left as JSON, to edit for kubectl");
-            }
-            (None, _) => {}
+        // The owner of a dependent makes a new one.
+        match old.filter(|old| objects::is_object(old) && !matches!(why, Left::Dependent | Left::DeletedAgain)) {
+            Some(old) => self.save(old).map_err(|error| format!("write to --save-left: {error}")),
+            None => Ok(()),
         }
+    }
+
+    /// Appends an object to the file of `--save-left`. Only its owner may read that, since objects may hold secrets.
+    fn save(&mut self, value: &[u8]) -> io::Result<()> {
+        let advice = match (objects::json(value), &self.save_to) {
+            (Some(object), Some(path)) => {
+                let file = match &mut self.saved {
+                    Some(file) => file,
+                    None => self.saved.insert(File::options().write(true).create_new(true).mode(0o600).open(path)?),
+                };
+                return file.write_all(format!("{object:#}\n").as_bytes());
+            }
+            (Some(_), None) => Some("--save-left=FILE saves the objects that are left as JSON, to edit for kubectl"),
+            (None, Some(_)) => Some("objects that are encrypted or of an unknown kind are not saved"),
+            (None, None) => None,
+        };
+        self.advice.extend(advice);
         Ok(())
     }
 

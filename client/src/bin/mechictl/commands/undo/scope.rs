@@ -48,7 +48,7 @@ impl Container {
         self.place().resource == NAMESPACES
     }
 
-    fn place(&self) -> Place<'_> {
+    pub(super) fn place(&self) -> Place<'_> {
         Place::parse(&self.root, &self.key).expect("the key was made from a name without a slash")
     }
 

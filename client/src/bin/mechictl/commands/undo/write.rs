@@ -35,7 +35,7 @@ pub(super) struct Writer<'a> {
     /// The keys of the objects that were left since the journal's last record.
     unjournaled_left: Vec<Bytes>,
     /// Set while the caller makes follow-up writes, which it counts and verifies itself. A failed guard is then not
-    /// reported, since the caller reads the key again, and nothing is journaled.
+    /// reported, since the caller reads the key again, and no progress is journaled.
     pub(super) is_amending: bool,
     /// The hashed keys of the objects of Kubernetes that were not written.
     left: HashSet<u64>,
@@ -59,7 +59,7 @@ enum Outcome {
 
 impl<'a> Writer<'a> {
     pub(super) fn new(session: &'a Session, report: &'a mut Report, journal: &'a mut Journal) -> Self {
-        let Settled { changes, left } = journal.earlier.take().unwrap_or_default();
+        let Settled { changes, left, .. } = journal.earlier.take().unwrap_or_default();
         Self {
             session,
             report,
@@ -160,6 +160,10 @@ impl<'a> Writer<'a> {
     /// Records the outcome of `changes` in the report and the journal. If `left` is set, there is exactly one change,
     /// and it was not written.
     fn settle(&mut self, changes: &[Change], left: Option<Left>) -> Result<(), String> {
+        if left.is_none() && changes.iter().any(|change| change.value.is_none()) {
+            self.journal.note(&Settled { deleted_at: self.report.revision, ..Settled::default() })?;
+        }
+
         if self.is_amending {
             // The caller has already counted the change as written, so correct that if it failed. A key that has merely
             // changed is not reported, since the caller reads it again.
@@ -175,7 +179,11 @@ impl<'a> Writer<'a> {
         }
 
         let settled_count = self.positions.drain(..changes.len()).next_back().unwrap_or(0);
-        self.journal.note(&Settled { changes: settled_count, left: std::mem::take(&mut self.unjournaled_left) })
+        self.journal.note(&Settled {
+            changes: settled_count,
+            left: std::mem::take(&mut self.unjournaled_left),
+            deleted_at: 0,
+        })
     }
 
     /// Reports a key that is not written.
