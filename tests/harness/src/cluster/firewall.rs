@@ -1,7 +1,7 @@
 //! A firewall between processes on loopback, which needs no privileges.
 //!
 //! A proxy must accept a connection to learn who has dialled, so it cannot refuse only some diallers. Here the
-//! [shim](super::shim) in the dialler sends each blocked connection to another port instead, and the kernel does the
+//! [shim] in the dialler sends each blocked connection to another port instead, and the kernel does the
 //! rest. As with a stateful firewall, connections that are open already are not affected.
 
 use super::shim;
