@@ -180,8 +180,10 @@ async fn late_errors(fault: Fault) -> [Vec<String>; 2] {
     let writers = Writers::start(&[cluster.members[leader].endpoint()], RATE).await.expect("connects");
 
     assert_eq!(cluster.leader_now().await, Some(leader), "no verdict: the leader has changed by itself");
-    fault.inject(&cluster, harmed);
+
+    // A client may notice the fault before `inject` returns.
     let harmed_at = Instant::now();
+    fault.inject(&cluster, harmed);
     tokio::time::sleep(OBSERVATION).await;
 
     assert!(writers.stop().await.expect("they end").iter().any(|write| write.is_acked));
