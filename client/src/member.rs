@@ -6,7 +6,6 @@ use crate::endpoint::Address;
 use bytes::Bytes;
 use mechi_net::{Connector, http};
 use std::net::SocketAddr;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 impl Client {
     /// The local addresses of the client's current TCP connections.
@@ -27,11 +26,7 @@ impl Client {
         }
     }
 
-    async fn metrics_over(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin,
-        bytes_max: usize,
-    ) -> Result<Bytes, http::Error> {
+    async fn metrics_over(&self, stream: impl http::Stream, bytes_max: usize) -> Result<Bytes, http::Error> {
         let endpoint = self.inner.pool.first_endpoint();
         let request = http::request(&endpoint.authority(), "/metrics");
 

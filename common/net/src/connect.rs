@@ -1,25 +1,24 @@
-//! Connects to a host name, using whichever of its addresses accepts the connection first.
-//!
-//! Some addresses of a host may be dead, and trying them in sequence would cost a whole timeout each. The attempts
-//! therefore overlap, as in RFC 8305 (Happy Eyeballs), sections 4 and 5. A new attempt starts as soon as an earlier
-//! attempt fails or is slow, and the first to succeed wins.
+//! Connects to a host name, using whichever of its addresses accepts the connection first (RFC 8305).
 
 use crate::limits::{ADDRESSES_MAX, FALLBACK_DELAY, LOOKUP_TIMEOUT};
 use crate::lookup;
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use std::collections::VecDeque;
+use http::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
+use std::convert::Infallible;
+use std::error::Error;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
-use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tower::{ServiceExt, service_fn};
 
 /// Opens TCP connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Connector {
     /// How long the lookup of a name may take.
     pub lookup_timeout: Duration,
-    /// How long each address may take to accept.
+    /// How long the addresses may take to accept.
     pub connect_timeout: Duration,
     /// The local address to bind when connecting to an address of the same IP family. It is ignored if it does not
     /// belong to this machine, for example behind NAT.
@@ -36,7 +35,7 @@ impl Connector {
     ///
     /// # Errors
     ///
-    /// The error is [`ErrorKind::ConnectionRefused`] only if every address refuses, which proves that nothing listens.
+    /// The lookup has failed, the time is up, or all addresses have failed. The error is then the earliest of theirs.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         let Ok(addresses) = timeout(self.lookup_timeout, lookup(host, port)).await else {
             return Err(timed_out(format!("no address for {host} within {:?}", self.lookup_timeout)));
@@ -52,103 +51,33 @@ impl Connector {
         self.connect(host.trim_matches(['[', ']']), port).await
     }
 
-    /// Tries the addresses concurrently, starting a new attempt after each failure or after [`FALLBACK_DELAY`].
     async fn race(&self, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
-        let tries_all = addresses.len() <= ADDRESSES_MAX;
-        let mut untried = interleave_families(addresses).take(ADDRESSES_MAX);
-        let mut attempts = FuturesUnordered::new();
-        let mut failures = Vec::new();
+        let addresses = addresses.into_iter().take(ADDRESSES_MAX);
+        let resolver = service_fn(move |_| std::future::ready(Ok::<_, Infallible>(addresses.clone())));
+        let mut connector = HttpConnector::new_with_resolver(resolver);
+        connector.set_connection_attempt_delay(Some(FALLBACK_DELAY));
+        connector.set_nodelay(true);
 
-        loop {
-            let next = untried.next();
-            if let Some(address) = next {
-                attempts.push(async move { self.attempt(address).await.map_err(|error| Failure { address, error }) });
-            }
-
-            tokio::select! {
-                biased;
-                ended = attempts.next() => match ended {
-                    Some(Ok(stream)) => return Ok(stream),
-                    Some(Err(failure)) => failures.push(failure),
-                    None => break,
-                },
-                () = sleep(FALLBACK_DELAY), if next.is_some() => {}
-            }
+        // With a local address of only one family, the connector would skip the addresses of the other.
+        match self.source.filter(|source| UdpSocket::bind((*source, 0)).is_ok()) {
+            Some(IpAddr::V4(source)) => connector.set_local_addresses(source, Ipv6Addr::UNSPECIFIED),
+            Some(IpAddr::V6(source)) => connector.set_local_addresses(Ipv4Addr::UNSPECIFIED, source),
+            None => {}
         }
 
-        // Callers take `ConnectionRefused` as proof that no server is running. So report the least conclusive failure,
-        // and never report a refusal if some addresses were not tried.
-        Err(match failures.into_iter().max_by_key(Failure::listener_chance) {
-            Some(Failure { error, .. }) if tries_all => error,
-            Some(Failure { error, .. }) => {
-                io::Error::other(format!("the first {ADDRESSES_MAX} addresses fail: {error}"))
-            }
-            None => io::Error::other("the name has no address"),
-        })
-    }
-
-    async fn attempt(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        if let Some(source) = self.source
-            && source.is_ipv4() == address.is_ipv4()
-        {
-            bind_if_local(&socket, source)?;
+        match timeout(self.connect_timeout, connector.oneshot(Uri::from_static("http://resolved"))).await {
+            Ok(Ok(stream)) => Ok(stream.into_inner()),
+            Ok(Err(error)) => Err(system_error(&error)),
+            Err(_) => Err(timed_out(format!("no connection within {:?}", self.connect_timeout))),
         }
-
-        let Ok(stream) = timeout(self.connect_timeout, socket.connect(address)).await else {
-            return Err(timed_out(format!("no connection within {:?}", self.connect_timeout)));
-        };
-        let stream = stream?;
-        stream.set_nodelay(true)?;
-        Ok(stream)
     }
 }
 
-/// Binds a socket to `source`, if this machine has that address.
-fn bind_if_local(socket: &TcpSocket, source: IpAddr) -> io::Result<()> {
-    match socket.bind(SocketAddr::new(source, 0)) {
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Ok(()),
-        result => result,
-    }
-}
-
-/// Interleaves IPv4 and IPv6 addresses, so that we try the second family early if the first is unreachable.
-fn interleave_families(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
-    let first_is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let (mut due, mut other): (VecDeque<_>, VecDeque<_>) =
-        addresses.into_iter().partition(|address| address.is_ipv4() == first_is_ipv4);
-
-    std::iter::from_fn(move || {
-        let next = due.pop_front().or_else(|| other.pop_front());
-        std::mem::swap(&mut due, &mut other);
-        next
-    })
-}
-
-/// The failed attempt on one address.
-struct Failure {
-    address: SocketAddr,
-    error: io::Error,
-}
-
-/// Whether a server might still be listening despite a failed attempt, ordered from least to most likely.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum ListenerChance {
-    /// The address does not exist.
-    NoSuchAddress,
-    Refused,
-    MayListen,
-}
-
-impl Failure {
-    fn listener_chance(&self) -> ListenerChance {
-        match self.error.kind() {
-            ErrorKind::ConnectionRefused => ListenerChance::Refused,
-            ErrorKind::TimedOut => ListenerChance::MayListen,
-            // Any other error at `::1` means that this machine has no IPv6 loopback address.
-            _ if self.address.is_ipv6() && self.address.ip().is_loopback() => ListenerChance::NoSuchAddress,
-            _ => ListenerChance::MayListen,
-        }
+/// The cause of a connector's error, whose own text only says that it has failed.
+fn system_error(error: &dyn Error) -> io::Error {
+    match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()) {
+        Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
+        None => io::Error::other(error.to_string()),
     }
 }
 
@@ -159,7 +88,7 @@ fn timed_out(text: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
 
     const LONG: Duration = Duration::from_secs(600);
 
@@ -187,20 +116,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_connection_counts_as_refused_only_if_every_address_refuses() {
+    async fn a_refusal_does_not_hide_an_address_that_is_silent() {
         let ((dropped, _listener), (refused, _socket)) = (dropping().await, refusing());
         let kind = async |time, addresses| Connector::new(time).race(addresses).await.unwrap_err().kind();
         assert_eq!(kind(LONG, vec![refused, refused]).await, ErrorKind::ConnectionRefused);
         assert_eq!(kind(FALLBACK_DELAY, vec![refused, dropped]).await, ErrorKind::TimedOut);
         assert_eq!(kind(FALLBACK_DELAY, vec![dropped, refused]).await, ErrorKind::TimedOut);
-        assert_eq!(kind(LONG, vec![refused; ADDRESSES_MAX + 1]).await, ErrorKind::Other);
-        assert_eq!(kind(LONG, vec![]).await, ErrorKind::Other);
     }
 
-    #[test]
-    fn families_take_turns() {
-        let parse = |texts: [&str; 4]| texts.map(|text| text.parse().unwrap()).to_vec();
-        let ordered: Vec<_> = interleave_families(parse(["[::1]:1", "[::1]:2", "[::1]:3", "127.0.0.1:4"])).collect();
-        assert_eq!(ordered, parse(["[::1]:1", "127.0.0.1:4", "[::1]:2", "[::1]:3"]));
+    #[cfg(target_os = "linux")] // Others have only one IPv4 address for loopback.
+    #[tokio::test]
+    async fn the_source_is_bound_if_this_machine_has_it_and_its_family_fits() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (source, bound) in [("127.0.0.7", "127.0.0.7"), ("192.0.2.1", "127.0.0.1"), ("::1", "127.0.0.1")] {
+            let connector = Connector { source: source.parse().ok(), ..Connector::new(LONG) };
+            let stream = connector.race(vec![listener.local_addr().unwrap()]).await.unwrap();
+            assert_eq!(stream.local_addr().unwrap().ip().to_string(), bound, "{source}");
+        }
     }
 }

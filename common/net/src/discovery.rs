@@ -1,26 +1,20 @@
-//! Direct DNS queries for data that the system resolver does not provide: SRV records, and all names of an address.
+//! DNS queries for data that the system resolver does not provide: SRV records, and all names of an address.
 //!
-//! All functions here block.
+//! They go to hickory's pool of name servers. Its `Resolver` would take a failure for an absence and try the next
+//! search domain, and would answer for `127.0.0.0/8` by itself.
 
-use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use hickory_resolver::config::{NameServerConfig, ResolverConfig, ResolverOpts};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::xfer::{DnsHandle, FirstAnswer, RetryDnsHandle};
+use hickory_resolver::proto::op::{DnsRequestOptions, Query};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use hickory_resolver::{Hosts, NameServerPool, PoolContext, TlsConfig, system_conf};
 use std::error::Error;
-use std::hash::{BuildHasher, RandomState};
-use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 /// The environment variable that overrides the system's name servers, in the form `ADDRESS:PORT`.
 const SERVER_VARIABLE: &str = "MECHI_NAME_SERVER";
-
-/// How long to wait for a name server before trying the next.
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How many times each name server is asked.
-const ATTEMPTS: usize = 2;
-
-/// The length of the header of a DNS message.
-const HEADER_BYTES: usize = 12;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -29,8 +23,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 ///
 /// # Errors
 ///
-/// Fails if no name server answers, or if there is no record.
-pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
+/// Fails if there is no record, or if any query gets no answer: a part of the members would found another cluster.
+pub async fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
     let resolver = Resolver::from_system()?;
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
     let with_tls = format!("_{service}-ssl{suffix}._tcp");
@@ -39,7 +33,8 @@ pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
     for candidate in resolver.candidate_names(domain) {
         let mut urls = Vec::new();
         for (scheme, label) in [("https", &with_tls), ("http", &without_tls)] {
-            for target in resolver.look_up(&format!("{label}.{candidate}"), TYPE::SRV)? {
+            let name = Name::from_str_relaxed(format!("{label}.{candidate}"))?.append_domain(&Name::root())?;
+            for target in resolver.look_up(Query::query(name, RecordType::SRV)).await? {
                 urls.push(format!("{scheme}://{target}"));
             }
         }
@@ -56,63 +51,36 @@ pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
 /// Returns the host names of an address, from `/etc/hosts` or else from its PTR records. Empty if the lookup fails.
 ///
 /// We cannot use the C library, which returns only one name: a Kubernetes pod has a name for each of its services.
-pub fn names_of(address: IpAddr) -> Vec<String> {
-    let names = names_in_hosts_file(address);
-    if !names.is_empty() {
-        return names;
+pub async fn names_of(address: IpAddr) -> Vec<String> {
+    let query = Query::query(address.into(), RecordType::PTR);
+    if let Some(listed) = Hosts::from_system().unwrap_or_default().lookup_static_host(&query) {
+        return targets(listed.answers());
     }
 
     let Ok(resolver) = Resolver::from_system() else { return Vec::new() };
-    resolver.look_up(&reverse_name(address), TYPE::PTR).unwrap_or_default()
-}
-
-fn names_in_hosts_file(address: IpAddr) -> Vec<String> {
-    let mut names = Vec::new();
-    for line in std::fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
-        let without_comment = line.split('#').next().unwrap_or_default();
-        let mut words = without_comment.split_whitespace();
-        if words.next().and_then(|word| word.parse().ok()) == Some(address) {
-            names.extend(words.map(str::to_owned));
-        }
-    }
-    names
-}
-
-/// The DNS name for a reverse lookup: the address's bytes (IPv4) or nibbles (IPv6) in reverse order.
-fn reverse_name(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => {
-            let labels: String = address.octets().iter().rev().map(|byte| format!("{byte}.")).collect();
-            labels + "in-addr.arpa"
-        }
-        IpAddr::V6(address) => {
-            let nibbles = |byte: &u8| format!("{:x}.{:x}.", byte & 0xf, byte >> 4);
-            let labels: String = address.octets().iter().rev().map(nibbles).collect();
-            labels + "ip6.arpa"
-        }
-    }
+    resolver.look_up(query).await.unwrap_or_default()
 }
 
 struct Resolver {
-    servers: Vec<SocketAddr>,
+    servers: RetryDnsHandle<NameServerPool<TokioRuntimeProvider>>,
     /// The domains that complete a relative name.
-    search_domains: Vec<String>,
+    search_domains: Vec<Name>,
 }
 
 impl Resolver {
     fn from_system() -> Result<Self> {
-        if let Ok(server) = std::env::var(SERVER_VARIABLE) {
-            let server = server.parse().map_err(|_| format!("{SERVER_VARIABLE}={server} is not ADDRESS:PORT"))?;
-            return Ok(Self { servers: vec![server], search_domains: Vec::new() });
-        }
+        let (config, options) = match std::env::var(SERVER_VARIABLE) {
+            Ok(text) => {
+                let address = text.parse().map_err(|_| format!("{SERVER_VARIABLE}={text} is not ADDRESS:PORT"))?;
+                (ResolverConfig::from_name_servers(vec![name_server(address)]), ResolverOpts::default())
+            }
+            Err(_) => system_conf::read_system_conf().map_err(|why| format!("find the name servers: {why}"))?,
+        };
 
-        let text = std::fs::read("/etc/resolv.conf").map_err(|error| format!("read /etc/resolv.conf: {error}"))?;
-        // The C library skips lines that it does not understand, too.
-        let (config, _) = resolv_conf::Config::parse_with_errors(&text);
-        Ok(Self {
-            servers: config.get_nameservers_or_local().into_iter().map(|ip| SocketAddr::new(ip.into(), 53)).collect(),
-            search_domains: config.get_last_search_or_domain().cloned().collect(),
-        })
+        let attempts = options.attempts;
+        let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
+        let pool = NameServerPool::from_config(config.name_servers, context, TokioRuntimeProvider::default());
+        Ok(Self { servers: RetryDnsHandle::new(pool, attempts), search_domains: config.search })
     }
 
     /// The names to try for `name`: first `name` itself, then, unless it ends with a dot, `name` in each search domain.
@@ -124,74 +92,31 @@ impl Resolver {
         candidates
     }
 
-    /// The targets of a name as `HOST:PORT` (SRV) or `HOST` (PTR), from the first server that answers.
-    fn look_up(&self, name: &str, kind: TYPE) -> Result<Vec<String>> {
-        let mut last_error = String::new();
-        for server in self.servers.repeat(ATTEMPTS) {
-            match ask(server, name, kind) {
-                Ok(targets) => return Ok(targets),
-                Err(error) => last_error = format!("look up {name} at {server}: {error}"),
-            }
+    /// Returns the [`targets`] of the answer. A name that does not exist has none.
+    async fn look_up(&self, query: Query) -> Result<Vec<String>> {
+        match self.servers.lookup(query.clone(), DnsRequestOptions::default()).first_answer().await {
+            Ok(response) => Ok(targets(&response.answers)),
+            Err(error) if error.is_no_records_found() => Ok(Vec::new()),
+            Err(error) => Err(format!("look up {}: {error}", query.name()).into()),
         }
-        Err(last_error.into())
     }
 }
 
-/// Sends one query to one server. A name that does not exist has no targets.
-fn ask(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<String>> {
-    let random_id = RandomState::new().hash_one(()) as u16;
-    let mut query = Packet::new_query(random_id);
-    query.set_flags(PacketFlag::RECURSION_DESIRED);
-    query.questions.push(Question::new(Name::new(name)?, kind.into(), CLASS::IN.into(), false));
-    let sent = query.build_bytes_vec()?;
-
-    // If the answer is truncated, repeat the query over TCP. A partial member list would bootstrap a different cluster.
-    let mut received = over_udp(server, &sent)?;
-    if simple_dns::header_buffer::has_flags(&received, PacketFlag::TRUNCATION)? {
-        received = over_tcp(server, &sent)?;
+fn name_server(address: SocketAddr) -> NameServerConfig {
+    let mut server = NameServerConfig::udp_and_tcp(address.ip());
+    for connection in &mut server.connections {
+        connection.port = address.port();
     }
+    server
+}
 
-    let answer = Packet::parse(&received)?;
-    if answer.id() != query.id() {
-        return Err("the response belongs to another query".into());
-    }
-    if !matches!(answer.rcode(), RCODE::NoError | RCODE::NameError) {
-        return Err(format!("the server answers {:?}", answer.rcode()).into());
-    }
-
-    let targets = answer.answers.iter().filter_map(|record| match &record.rdata {
-        RData::PTR(ptr) if kind == TYPE::PTR => Some(ptr.0.to_string()),
-        RData::SRV(srv) => Some(format!("{}:{}", srv.target, srv.port)),
+/// The targets of SRV records as `HOST:PORT`, and those of PTR records as `HOST`.
+fn targets(records: &[Record]) -> Vec<String> {
+    let host = |name: &Name| name.to_ascii().trim_end_matches('.').to_owned();
+    let target = |record: &Record| match &record.data {
+        RData::PTR(name) => Some(host(name)),
+        RData::SRV(service) => Some(format!("{}:{}", host(&service.target), service.port)),
         _ => None,
-    });
-    Ok(targets.collect())
-}
-
-fn over_udp(server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect(server)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.send(query)?;
-
-    let mut answer = vec![0; u16::MAX.into()];
-    let received_bytes = socket.recv(&mut answer)?;
-    // Keep at least a whole header, padded with zeros, because the caller reads its flags without checking the length.
-    answer.truncate(received_bytes.max(HEADER_BYTES));
-    Ok(answer)
-}
-
-fn over_tcp(server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-
-    // Over TCP, each message has a two-byte length prefix.
-    let query_length = u16::try_from(query.len())?.to_be_bytes();
-    stream.write_all(&[&query_length, query].concat())?;
-
-    let mut length = [0; 2];
-    stream.read_exact(&mut length)?;
-    let mut answer = vec![0; u16::from_be_bytes(length).into()];
-    stream.read_exact(&mut answer)?;
-    Ok(answer)
+    };
+    records.iter().filter_map(target).collect()
 }

@@ -1,10 +1,14 @@
-//! A minimal HTTP/1.1 client.
+//! Sends HTTP/1.1 requests with hyper, over a stream that the caller has opened.
+//!
+//! A client that takes URLs cannot reach all of etcd's: those of Unix sockets with TLS, and IPv6 addresses with a zone.
+//! Nothing here has a timeout, so the caller must set one.
 
 use bytes::Bytes;
-use http::Request;
 use http::header::{CONNECTION, HOST};
 use http::request::Builder;
+use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -12,105 +16,84 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// Why a request has failed.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Begins a request for [`send`] or [`Connection::send`].
+/// A connection that takes further requests.
+pub type Connection<B = Full<Bytes>> = http1::SendRequest<B>;
+
+/// A stream that can carry a connection.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
+
+/// Begins a request.
 pub fn request(host: &str, path: &str) -> Builder {
     Request::builder().uri(path).header(HOST, host)
 }
 
-/// Sends the only request of a connection.
+/// Sends the only request of a connection, and returns the response's status and body.
 ///
 /// # Errors
 ///
-/// Those of [`Connection::send`].
-pub async fn send(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Builder,
-    body: String,
-    bytes_max: usize,
-) -> Result<(u16, Bytes), Error> {
-    let mut connection = Connection::new(stream).await?;
-    connection.send(request.header(CONNECTION, "close"), body, bytes_max).await
+/// Those of [`open`] and [`read`].
+pub async fn send(stream: impl Stream, head: Builder, body: String, bytes_max: usize) -> Result<(u16, Bytes), Error> {
+    let request = head.header(CONNECTION, "close").body(Full::new(Bytes::from(body)))?;
+    read(open(stream, request).await?.1, bytes_max).await
 }
 
-/// A connection for one request after another. It has no task, so it notices only at the next request that the server
-/// has closed it.
-pub struct Connection<S: AsyncRead + AsyncWrite> {
-    sender: http1::SendRequest<Full<Bytes>>,
-    /// Reads and writes the stream while it is polled. `None` once the connection has ended.
-    driver: Option<http1::Connection<TokioIo<S>, Full<Bytes>>>,
+/// Sends the first request of a connection. The stream is closed when both results are dropped.
+///
+/// # Errors
+///
+/// The stream has failed before the response's head.
+pub async fn open<B>(stream: impl Stream, request: Request<B>) -> Result<(Connection<B>, Response<Incoming>), Error>
+where
+    B: Body<Data: Send, Error: Into<Error>> + Send + 'static,
+{
+    let (mut connection, driver) = http1::handshake(TokioIo::new(stream)).await?;
+
+    // The request is queued before the driver runs, so that it gets any error of the stream, such as a TLS alert.
+    let response = connection.send_request(request);
+    tokio::spawn(driver);
+    Ok((connection, response.await?))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    /// Speaks HTTP on `stream`.
-    ///
-    /// # Errors
-    ///
-    /// The stream has failed.
-    pub async fn new(stream: S) -> Result<Self, Error> {
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
-        Ok(Self { sender, driver: Some(driver) })
-    }
-
-    /// Sends the request, and returns the response's status and body. A GET becomes a POST if there is a `body`.
-    ///
-    /// It has no timeout, so the caller must set one. Drop the connection after a timeout or an error.
-    ///
-    /// # Errors
-    ///
-    /// Fails on a connection error, or if the response body exceeds `bytes_max`.
-    pub async fn send(&mut self, mut request: Builder, body: String, bytes_max: usize) -> Result<(u16, Bytes), Error> {
-        if !body.is_empty() && request.method_ref().is_some_and(|method| method == "GET") {
-            request = request.method("POST");
-        }
-        let request = request.body(Full::new(Bytes::from(body)))?;
-        let driver = self.driver.as_mut().ok_or("the connection is closed")?;
-
-        let sender = &mut self.sender;
-        let response = async move {
-            sender.ready().await?;
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = Limited::new(body, bytes_max).collect().await?.to_bytes();
-            Ok::<_, Error>((head.status.as_u16(), body))
-        };
-        tokio::pin!(response);
-
-        let ending = tokio::select! {
-            biased;
-            ending = driver => ending,
-            result = &mut response => return result,
-        };
-
-        // The response may have arrived before the end. Otherwise it fails once the driver is gone.
-        self.driver = None;
-        match (response.await, ending) {
-            // If both failed, prefer the connection's error, which names the cause, such as a TLS alert.
-            (Err(_), Err(cause)) => Err(cause.into()),
-            (result, _) => result,
-        }
-    }
+/// Returns a response's status and body.
+///
+/// # Errors
+///
+/// The stream has failed, or the body exceeds `bytes_max`.
+pub async fn read(response: Response<Incoming>, bytes_max: usize) -> Result<(u16, Bytes), Error> {
+    let (head, body) = response.into_parts();
+    Ok((head.status.as_u16(), Limited::new(body, bytes_max).collect().await?.to_bytes()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, duplex};
+    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     #[tokio::test]
-    async fn a_connection_serves_requests_until_the_server_closes_it() {
-        let (near, far) = duplex(1_024);
-        tokio::spawn(async move {
-            let mut lines = BufReader::new(far).lines();
-            for body in ["one", "two"] {
-                while !lines.next_line().await.unwrap().unwrap().is_empty() {}
-                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\n{body}");
-                lines.get_mut().write_all(response.as_bytes()).await.unwrap();
-            }
-        });
+    async fn a_body_beyond_the_bound_is_an_error() {
+        for (bytes_max, wanted) in [(3, Some((200, Bytes::from("one")))), (2, None)] {
+            let (near, mut far) = duplex(1_024);
+            let server = async {
+                far.read_u8().await.unwrap();
+                far.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\none").await.unwrap();
+            };
+            let (response, ()) = tokio::join!(send(near, request("peer", "/"), String::new(), bytes_max), server);
+            assert_eq!(response.ok(), wanted);
+        }
+    }
 
-        let mut connection = Connection::new(near).await.unwrap();
-        let mut get = async || connection.send(request("peer", "/"), String::new(), 3).await.ok();
-        assert_eq!(get().await, Some((200, Bytes::from("one"))));
-        assert_eq!(get().await, Some((200, Bytes::from("two"))));
-        assert_eq!([get().await, get().await], [None, None]);
+    #[tokio::test]
+    async fn a_caller_that_gives_up_closes_the_stream() {
+        let (near, mut far) = duplex(1_024);
+        let mut response = send(near, request("peer", "/"), String::new(), 0).boxed();
+        tokio::select! {
+            _ = &mut response => panic!("nobody has responded"),
+            first = far.read_u8() => assert_eq!(first.unwrap(), b'G'),
+        }
+        drop(response);
+        far.read_to_end(&mut Vec::new()).await.unwrap();
     }
 }

@@ -1,6 +1,8 @@
-//! A minimal DER reader, for keys and for the certificate extensions that we parse ourselves.
+//! Walks through DER, for keys and for the certificate extensions that x509-parser reads more leniently than Go.
 //!
 //! A DER element consists of a tag, the length of its content, and the content. A sequence contains further elements.
+
+use x509_parser::asn1_rs::{Any, FromDer};
 
 pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BIT_STRING: u8 = 0x03;
@@ -46,11 +48,12 @@ impl<'a> Reader<'a> {
 
     /// Takes the next element if it has this tag, and returns its content. Otherwise it takes nothing.
     pub(crate) fn take(&mut self, tag: u8) -> Option<&'a [u8]> {
-        let after_tag = self.rest.strip_prefix(&[tag])?;
-        let (length, after_length) = split_length(after_tag)?;
-        let (content, rest) = after_length.split_at_checked(length)?;
+        if self.peek_tag() != Some(tag) {
+            return None;
+        }
+        let (rest, element) = Any::from_der(self.rest).ok()?;
         self.rest = rest;
-        Some(content)
+        Some(element.data)
     }
 
     /// Takes the next element if it has this tag, and returns a reader of the elements in it.
@@ -77,20 +80,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Splits off a length. A length below 128 is a single byte. Otherwise the first byte is `0x80 + n`, and the next `n`
-/// bytes hold the length.
-fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
-    let (&first, rest) = bytes.split_first()?;
-    match first {
-        0..=0x7f => Some((usize::from(first), rest)),
-        0x81..=0x84 => {
-            let (digits, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
-            Some((saturating_number(digits), rest))
-        }
-        _ => None,
-    }
-}
-
 /// Whether the content of an integer is a number that is not negative.
 pub(crate) fn is_unsigned(integer: &[u8]) -> bool {
     integer.first().is_some_and(|first| *first < 0x80)
@@ -102,18 +91,7 @@ pub(crate) fn saturating_number(bytes: &[u8]) -> usize {
 }
 
 /// A big-endian number without its leading zeros.
-pub(crate) fn without_leading_zeros(number: &[u8]) -> &[u8] {
+fn without_leading_zeros(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]
-}
-
-/// Encodes one element.
-pub(crate) fn encode(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = content.len().to_be_bytes();
-    let length = without_leading_zeros(&length);
-    if content.len() < 0x80 {
-        [&[tag, content.len() as u8], content].concat()
-    } else {
-        [&[tag, 0x80 | length.len() as u8], length, content].concat()
-    }
 }

@@ -2,15 +2,8 @@
 
 use crate::der::{Reader, SEQUENCE};
 use crate::{Certificate, PrivateKey, PublicKey};
-use base64::Engine;
-use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
-
-const BASE64: GeneralPurpose =
-    GeneralPurpose::new(&base64::alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
 const BEGIN: &str = "-----BEGIN ";
-const END: &str = "-----END ";
-const DASHES: &str = "-----";
 
 /// The suffix of all PEM labels for certificates.
 pub const CERTIFICATE: &str = "CERTIFICATE";
@@ -25,63 +18,18 @@ pub struct Block {
     pub label: String,
     /// The content.
     pub der: Vec<u8>,
-    is_encrypted: bool,
 }
 
 /// Returns the complete blocks of a PEM file. Like Go, it skips other text, and truncated or damaged blocks.
 pub fn blocks(bytes: &[u8]) -> Vec<Block> {
+    // In a bundle of concatenated files, a byte order mark can start any line.
     let text = String::from_utf8_lossy(bytes);
+    let lines: Vec<&str> = text.split(['\n', '\r', '\u{feff}']).filter(|line| !line.is_empty()).collect();
 
-    let mut blocks = Vec::new();
-    let mut open: Option<OpenBlock<'_>> = None;
-    for line in text.split(['\n', '\r']) {
-        // Some editors start a file with a byte order mark. In a bundle of concatenated files, it can start any line.
-        let line = line.trim_start_matches('\u{feff}').trim_ascii_end();
-
-        if let Some(rest) = line.strip_prefix(BEGIN) {
-            open = rest.strip_suffix(DASHES).map(OpenBlock::new);
-        } else if let Some(rest) = line.strip_prefix(END) {
-            if let Some(block) = open.take().and_then(|open| open.close(rest)) {
-                blocks.push(block);
-            }
-        } else if let Some(open) = &mut open {
-            open.add_line(line);
-        }
-    }
-    blocks
-}
-
-/// A block of PEM whose `END` line has not been read yet.
-struct OpenBlock<'a> {
-    label: &'a str,
-    base64: String,
-    is_encrypted: bool,
-}
-
-impl<'a> OpenBlock<'a> {
-    fn new(label: &'a str) -> Self {
-        Self { label, base64: String::new(), is_encrypted: label.contains("ENCRYPTED") }
-    }
-
-    fn add_line(&mut self, line: &str) {
-        // Headers such as `Proc-Type: 4,ENCRYPTED` precede the content.
-        let is_header = self.base64.is_empty() && line.contains(':');
-        if is_header {
-            self.is_encrypted |= line.contains("ENCRYPTED");
-        } else {
-            self.base64.extend(line.split([' ', '\t']));
-        }
-    }
-
-    /// Finishes the block, given the rest of its `END` line. Returns `None` if the labels differ or the base64 is
-    /// invalid.
-    fn close(self, after_end: &str) -> Option<Block> {
-        if after_end.strip_suffix(DASHES) != Some(self.label) {
-            return None;
-        }
-        let der = BASE64.decode(self.base64).ok()?;
-        Some(Block { label: self.label.to_owned(), der, is_encrypted: self.is_encrypted })
-    }
+    // Each block is parsed alone, so that a damaged one does not hide the next.
+    let sections = lines.chunk_by(|_, next| !next.starts_with(BEGIN)).filter(|lines| lines[0].starts_with(BEGIN));
+    let blocks = sections.filter_map(|lines| pem::parse(lines.join("\n")).ok());
+    blocks.map(|block| Block { label: block.tag().to_owned(), der: block.into_contents() }).collect()
 }
 
 /// A chain or a bundle of certificates. It is never empty.
@@ -106,20 +54,18 @@ fn parse_certificate(block: &Block) -> Result<Certificate, String> {
 
 /// Reads the first private key. The format is detected from the content, since tools use the labels inconsistently.
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
-    let block = &find(bytes, &[PRIVATE_KEY], "private key")?[0];
-    if block.label.starts_with("OPENSSH") {
-        return Err("the private key has OpenSSH's format, and not PKCS #1, PKCS #8 or SEC 1".into());
-    }
-    if block.is_encrypted {
-        return Err("the private key is encrypted, and no password can be entered here: store it decrypted".into());
-    }
-    PrivateKey::parse(&block.der)
-}
+    const ENCRYPTED: &str = "the private key is encrypted, and no password can be entered here: store it decrypted";
 
-/// Reads the first private key like [`private_key`], and returns it as the DER of PKCS #8.
-pub fn pkcs8(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let key = private_key(bytes)?;
-    Ok(key.in_pkcs8(&find(bytes, &[PRIVATE_KEY], "private key")?[0].der))
+    // OpenSSL's older encryption has headers, and `blocks` skips a block with those.
+    let has_old_encryption = || String::from_utf8_lossy(bytes).contains("Proc-Type: 4,ENCRYPTED");
+    let found = find(bytes, &[PRIVATE_KEY], "private key");
+    let block = &found.map_err(|reason| if has_old_encryption() { ENCRYPTED.into() } else { reason })?[0];
+
+    match block.label.as_str() {
+        "OPENSSH PRIVATE KEY" => Err("the private key has OpenSSH's format, and not PKCS #1, PKCS #8 or SEC 1".into()),
+        "ENCRYPTED PRIVATE KEY" => Err(ENCRYPTED.into()),
+        _ => PrivateKey::parse(&block.der),
+    }
 }
 
 /// Reads the first public key, either from a key block or from a certificate.
@@ -160,7 +106,7 @@ fn find(bytes: &[u8], label_ends: &[&str], wanted: &str) -> Result<Vec<Block>, S
     }
 
     if let Some(der) = leading_sequence(bytes) {
-        return Ok(vec![Block { label: String::new(), der: der.to_vec(), is_encrypted: false }]);
+        return Ok(vec![Block { label: String::new(), der: der.to_vec() }]);
     }
     if String::from_utf8_lossy(bytes).contains(BEGIN) {
         return Err("the file is no valid PEM: its blocks are cut, indented or damaged".into());

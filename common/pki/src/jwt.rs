@@ -3,9 +3,9 @@
 //! A token is valid only if its header names the configured method, so that no client can choose a weaker one.
 
 use crate::{Algorithm, Curve, Hash, PrivateKey, PublicKey, file};
+use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use ring::hmac;
 use serde_json::{Value, json};
 use std::fmt;
 

@@ -24,6 +24,7 @@ pub mod file;
 mod handshake;
 pub mod jwt;
 pub mod limits;
+mod multi_prime;
 mod name_constraints;
 mod names;
 mod policy;

@@ -1,14 +1,13 @@
 //! Chooses the cryptography behind rustls, for every connection of every program.
 
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 
-const HAS_DEFAULT_VERSIONS: &str = "ring has cipher suites for TLS 1.2 and 1.3";
+const HAS_DEFAULT_VERSIONS: &str = "AWS-LC has cipher suites for TLS 1.2 and 1.3";
 
-/// All of ring's cipher suites and key exchanges.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it builds with a C compiler alone")]
+/// All of AWS-LC's cipher suites and key exchanges that rustls offers by default.
 pub fn provider() -> CryptoProvider {
-    ring::default_provider()
+    aws_lc_rs::default_provider()
 }
 
 /// Begins the configuration of a client for TLS 1.2 and 1.3.

@@ -1,21 +1,16 @@
 //! Reads public keys, and verifies signatures with them.
-//!
-//! We verify with the crate `ring` where possible. Go also accepts P-521, and SHA-512 with the smaller curves, which
-//! `ring` does not support. We use RustCrypto's crates for these cases.
 
 use crate::der::{NULL, OID, Reader, SEQUENCE};
 use crate::limits::RSA_BITS;
-use p521::ecdsa::signature::hazmat::PrehashVerifier;
-use ring::digest;
-use ring::signature::{self as sig, UnparsedPublicKey, VerificationAlgorithm};
+use aws_lc_rs::signature::{self as sig, EcdsaVerificationAlgorithm, UnparsedPublicKey};
 
 // The OIDs of the kinds of keys, in DER.
 pub(crate) const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
-pub(crate) const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
-pub(crate) const ED25519: &[u8] = b"\x2b\x65\x70";
+const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
+const ED25519: &[u8] = b"\x2b\x65\x70";
 
-/// The error message for an unsupported type of key.
-pub(crate) const UNSUPPORTED: &str = "the key is none of RSA, ECDSA with P-256, P-384 or P-521, and Ed25519";
+/// The kinds of keys, for error messages.
+pub(crate) const SUPPORTED: &str = "RSA, ECDSA with P-256, P-384 or P-521, and Ed25519";
 
 /// A public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,11 +68,11 @@ pub enum Algorithm {
 }
 
 impl Curve {
-    pub(crate) fn from_oid(oid: &[u8]) -> Option<Self> {
+    fn from_oid(oid: &[u8]) -> Option<Self> {
         [Self::P256, Self::P384, Self::P521].into_iter().find(|curve| curve.oid() == oid)
     }
 
-    pub(crate) fn oid(self) -> &'static [u8] {
+    fn oid(self) -> &'static [u8] {
         match self {
             Self::P256 => b"\x2a\x86\x48\xce\x3d\x03\x01\x07",
             Self::P384 => b"\x2b\x81\x04\x00\x22",
@@ -85,8 +80,8 @@ impl Curve {
         }
     }
 
-    /// Bytes of a coordinate or of a private key.
-    pub(crate) fn bytes(self) -> usize {
+    /// Bytes of a coordinate.
+    fn bytes(self) -> usize {
         match self {
             Self::P256 => 32,
             Self::P384 => 48,
@@ -109,17 +104,6 @@ impl Curve {
     }
 }
 
-impl Hash {
-    fn digest(self, message: &[u8]) -> digest::Digest {
-        let algorithm = match self {
-            Self::Sha256 => &digest::SHA256,
-            Self::Sha384 => &digest::SHA384,
-            Self::Sha512 => &digest::SHA512,
-        };
-        digest::digest(algorithm, message)
-    }
-}
-
 impl PublicKey {
     /// Whether `signature` is a valid signature of `message` by this key.
     pub fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
@@ -128,7 +112,8 @@ impl PublicKey {
                 let key = sig::RsaPublicKeyComponents { n: modulus, e: exponent };
                 rsa_parameters(algorithm).is_some_and(|parameters| key.verify(parameters, message, signature).is_ok())
             }
-            (Self::Ecdsa(curve, point), _) => verify_ecdsa(*curve, point, algorithm, message, signature).is_some(),
+            (Self::Ecdsa(curve, point), _) => ecdsa_parameters(*curve, algorithm)
+                .is_some_and(|parameters| UnparsedPublicKey::new(parameters, point).verify(message, signature).is_ok()),
             (Self::Ed25519(key), Algorithm::Ed25519) => {
                 UnparsedPublicKey::new(&sig::ED25519, key).verify(message, signature).is_ok()
             }
@@ -150,7 +135,7 @@ impl PublicKey {
     /// Refuses a key of an unknown kind, and an RSA key that is too short or too long.
     pub(crate) fn check_supported(&self) -> Result<(), String> {
         match self {
-            Self::Unsupported => Err(UNSUPPORTED.into()),
+            Self::Unsupported => Err(format!("the key is none of {SUPPORTED}")),
             Self::Rsa { modulus, .. } => check_rsa_size(modulus),
             Self::Ecdsa(..) | Self::Ed25519(_) => Ok(()),
         }
@@ -188,8 +173,7 @@ fn check_rsa_size(modulus: &[u8]) -> Result<(), String> {
     let leading_zeros = modulus.first().map_or(0, |first| first.leading_zeros() as usize);
     let bits = modulus.len() * 8 - leading_zeros;
 
-    // Some old tools generate keys a few bits shorter than their nominal size, so round up to whole bytes.
-    if !RSA_BITS.contains(&bits.next_multiple_of(8)) {
+    if !RSA_BITS.contains(&bits) {
         return Err(format!("the RSA key has {bits} bits, and needs {} to {}", RSA_BITS.start(), RSA_BITS.end()));
     }
     Ok(())
@@ -207,31 +191,20 @@ fn rsa_parameters(algorithm: Algorithm) -> Option<&'static sig::RsaParameters> {
     }
 }
 
-/// Returns `None` unless the signature is valid.
-fn verify_ecdsa(curve: Curve, point: &[u8], algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
-    let by_ring = |algorithm: &'static dyn VerificationAlgorithm| {
-        UnparsedPublicKey::new(algorithm, point).verify(message, signature).ok()
-    };
-    // Each curve has a crate and types of its own, so this is a macro.
-    macro_rules! by_rust_crypto {
-        ($curve:ident, $read_signature:ident, $hash:expr) => {{
-            let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes(point).ok()?;
-            let signature = $curve::ecdsa::Signature::$read_signature(signature).ok()?;
-            key.verify_prehash($hash.digest(message).as_ref(), &signature).ok()
-        }};
-    }
-
-    match (curve, algorithm) {
-        (Curve::P256, Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&sig::ECDSA_P256_SHA256_ASN1),
-        (Curve::P256, Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&sig::ECDSA_P256_SHA384_ASN1),
-        (Curve::P384, Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&sig::ECDSA_P384_SHA256_ASN1),
-        (Curve::P384, Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&sig::ECDSA_P384_SHA384_ASN1),
-        (Curve::P256, Algorithm::EcdsaFixed(Curve::P256)) => by_ring(&sig::ECDSA_P256_SHA256_FIXED),
-        (Curve::P384, Algorithm::EcdsaFixed(Curve::P384)) => by_ring(&sig::ECDSA_P384_SHA384_FIXED),
-        (Curve::P256, Algorithm::Ecdsa(hash)) => by_rust_crypto!(p256, from_der, hash),
-        (Curve::P384, Algorithm::Ecdsa(hash)) => by_rust_crypto!(p384, from_der, hash),
-        (Curve::P521, Algorithm::Ecdsa(hash)) => by_rust_crypto!(p521, from_der, hash),
-        (Curve::P521, Algorithm::EcdsaFixed(Curve::P521)) => by_rust_crypto!(p521, from_slice, Hash::Sha512),
-        _ => None,
-    }
+fn ecdsa_parameters(curve: Curve, algorithm: Algorithm) -> Option<&'static EcdsaVerificationAlgorithm> {
+    Some(match (curve, algorithm) {
+        (Curve::P256, Algorithm::Ecdsa(Hash::Sha256)) => &sig::ECDSA_P256_SHA256_ASN1,
+        (Curve::P256, Algorithm::Ecdsa(Hash::Sha384)) => &sig::ECDSA_P256_SHA384_ASN1,
+        (Curve::P256, Algorithm::Ecdsa(Hash::Sha512)) => &sig::ECDSA_P256_SHA512_ASN1,
+        (Curve::P384, Algorithm::Ecdsa(Hash::Sha256)) => &sig::ECDSA_P384_SHA256_ASN1,
+        (Curve::P384, Algorithm::Ecdsa(Hash::Sha384)) => &sig::ECDSA_P384_SHA384_ASN1,
+        (Curve::P384, Algorithm::Ecdsa(Hash::Sha512)) => &sig::ECDSA_P384_SHA512_ASN1,
+        (Curve::P521, Algorithm::Ecdsa(Hash::Sha256)) => &sig::ECDSA_P521_SHA256_ASN1,
+        (Curve::P521, Algorithm::Ecdsa(Hash::Sha384)) => &sig::ECDSA_P521_SHA384_ASN1,
+        (Curve::P521, Algorithm::Ecdsa(Hash::Sha512)) => &sig::ECDSA_P521_SHA512_ASN1,
+        (Curve::P256, Algorithm::EcdsaFixed(Curve::P256)) => &sig::ECDSA_P256_SHA256_FIXED,
+        (Curve::P384, Algorithm::EcdsaFixed(Curve::P384)) => &sig::ECDSA_P384_SHA384_FIXED,
+        (Curve::P521, Algorithm::EcdsaFixed(Curve::P521)) => &sig::ECDSA_P521_SHA512_FIXED,
+        _ => return None,
+    })
 }

@@ -243,7 +243,7 @@ pub(super) fn issue(keys: &SharedKeys, object: &Value, now: Time) -> Result<Stri
 
 /// Generates a random serial number. DER integers are signed, so a leading byte of 1 keeps it positive.
 fn serial_number() -> Result<Vec<u8>> {
-    let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new())
+    let random = aws_lc_rs::rand::generate::<[u8; 16]>(&aws_lc_rs::rand::SystemRandom::new())
         .map_err(|_| anyhow!("the system gives no random numbers"))?
         .expose();
     Ok(der(INTEGER, &[&[1][..], &random]))

@@ -72,7 +72,7 @@ impl SharedKeys {
     }
 
     pub(super) fn generate() -> Result<Self> {
-        let token_key = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new())
+        let token_key = aws_lc_rs::rand::generate::<[u8; 32]>(&aws_lc_rs::rand::SystemRandom::new())
             .map_err(|_| anyhow!("the system gives no random numbers"))?
             .expose();
 

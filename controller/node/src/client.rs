@@ -1,4 +1,6 @@
 //! A client of the API for a kubeconfig's current context. Each request has a connection of its own.
+//!
+//! kube-client refuses what kubectl takes: wrapped base64 in a kubeconfig, and a missing file in KUBECONFIG.
 
 use super::kubeconfig::{Context, Kubeconfig};
 use super::limits::{REQUEST_MAX, RESPONSE_BYTES_MAX};
@@ -7,10 +9,9 @@ use axum::body::{Body, to_bytes};
 use axum::http::uri::Authority;
 use axum::http::{Request, Response, StatusCode, Uri};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use hyper_util::rt::TokioIo;
 use mechi_model::json::Json;
 use mechi_model::rules::schema::decode::decode_base64;
-use mechi_net::Connector;
+use mechi_net::{Connector, http};
 use mechi_pki::{Certificate, Verifier, file};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -56,9 +57,13 @@ impl Client {
         ensure!(token.is_some() || certificate.is_some(), "its user has neither a token nor a client certificate");
 
         let server = parse_server(cluster.text("server")).context("its server is not https://HOST:PORT")?;
+        let host = match cluster.text("tls-server-name") {
+            "" => server.host().trim_matches(['[', ']']),
+            name => name,
+        };
         Ok(Self {
             server: format!("{}:{}", server.host(), server.port_u16().unwrap_or(443)),
-            host: server.host().trim_matches(['[', ']']).to_owned(),
+            host: host.to_owned(),
             // The text around the certificates may be in any encoding.
             authority: String::from_utf8_lossy(&authority).into_owned(),
             certificate,
@@ -71,6 +76,7 @@ impl Client {
     pub(super) fn kubeconfig(&self, identity: &Identity) -> String {
         let cluster = json!({
             "server": format!("https://{}", self.server),
+            "tls-server-name": self.host,
             "certificate-authority-data": BASE64_STANDARD.encode(&self.authority),
         });
         let user = json!({
@@ -144,16 +150,13 @@ impl Client {
     /// Sends any request on a new connection, with the user's credentials. The caller bounds its time and size.
     pub async fn forward(&self, mut request: Request<Body>) -> Result<Response<Body>> {
         let stream = self.tls.connect(mechi_pki::server_name(&self.host)?, self.connect().await?).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // This task ends when the response is dropped.
-        tokio::spawn(connection);
-
         request.headers_mut().insert("host", self.server.parse()?);
         if let Some(token) = &self.token {
             request.headers_mut().insert("authorization", format!("Bearer {token}").parse()?);
         }
 
-        Ok(sender.send_request(request).await?.map(Body::new))
+        let (_, response) = http::open(stream, request).await.map_err(Error::from_boxed)?;
+        Ok(response.map(Body::new))
     }
 
     /// Bounds the time of an exchange, and names the request in its errors.
@@ -307,6 +310,14 @@ clusters:
         let with_comment = [b"# M\xfcnchen\n", authority.as_bytes()].concat();
         let client = read(kubeconfig(&wrapped_base64(&with_comment), "secret"))?;
         assert!(client.authority.ends_with(&authority));
+        Ok(())
+    }
+
+    #[test]
+    fn the_name_in_the_servers_certificate_may_differ_from_its_address() -> Result<()> {
+        let text = kubeconfig(&wrapped_base64(authority()?.as_bytes()), "secret");
+        assert_eq!(read(&text)?.host, "127.0.0.1");
+        assert_eq!(read(text + "    tls-server-name: api.test\n")?.host, "api.test");
         Ok(())
     }
 

@@ -61,7 +61,7 @@ async fn make_layer(work: &Path) -> Result<String> {
 
     programs::run_checked(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), programs::NO_INPUT)
         .await?;
-    let digest = ring::digest::digest(&ring::digest::SHA256, &fs::read(work.join("layer.tar"))?);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &fs::read(work.join("layer.tar"))?);
     Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

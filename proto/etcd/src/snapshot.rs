@@ -3,9 +3,9 @@
 use crate::database::{Database, Entry, Seen};
 use crate::schema::{self, Revision, meta};
 use crate::{Error, damaged};
+use aws_lc_rs::digest::{Context, Digest, SHA256, SHA256_OUTPUT_LEN};
 use mechi_proto::mvccpb::KeyValue;
 use prost::Message;
-use ring::digest::{Context, Digest, SHA256, SHA256_OUTPUT_LEN};
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, Read};

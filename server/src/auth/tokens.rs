@@ -7,9 +7,9 @@
 //! Every call looks up its token, so a lookup takes only the read lock, and updates the token's expiry time atomically.
 
 use crate::limits::TOKENS_MAX;
+use aws_lc_rs::digest::{SHA256, digest};
 use mechi_core::auth::{Caller, TokenEvent};
 use parking_lot::RwLock;
-use ring::digest::{SHA256, digest};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -11,9 +11,9 @@
 use super::key::Key;
 use super::limits::OBJECT_BYTES_MAX;
 use anyhow::{Result, anyhow, ensure};
+use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use mechi_bulk::give_way;
-use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
-use ring::rand::{SecureRandom, SystemRandom};
 
 const MAGIC: &[u8; 4] = b"MBAK";
 const FORMAT: u8 = 1;

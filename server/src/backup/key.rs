@@ -2,10 +2,10 @@
 
 use super::limits::KEY_FILE_BYTES_MAX;
 use anyhow::{Context, Result, anyhow};
+use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey};
+use aws_lc_rs::{hkdf, hmac};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use ring::aead::{AES_256_GCM, LessSafeKey};
-use ring::{hkdf, hmac};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;

@@ -77,7 +77,7 @@ pub(super) const ERROR_BYTES_MAX: usize = 64 << 10;
 /// How many characters of an S3 error message are shown.
 pub(super) const ERROR_CHARACTERS_MAX: usize = 600;
 
-/// The maximum number of idle connections to S3. Beyond it, the oldest is closed.
+/// The maximum number of idle connections to a host of S3. Further ones are closed.
 pub(super) const IDLE_CONNECTIONS_MAX: usize = READ_AHEAD_COMMAND_MAX.objects;
 
 /// Removals that are sent to S3 at once; further ones wait.

@@ -11,12 +11,12 @@ use super::requests::LoggedStep;
 use super::source::{Kind, Source};
 use super::wal_tail::{self, Tail};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use aws_lc_rs::digest::{self, Digest, SHA256};
 use mechi_core::types::Index;
 use mechi_etcd::{directory, wal};
 use mechi_proto::etcdserverpb::{AlarmMember, AlarmType, Member};
 use mechi_proto::mechipb::{ConfState, StateMeta};
 use prost::Message;
-use ring::digest::{self, Digest, SHA256};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 

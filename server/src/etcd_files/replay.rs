@@ -10,6 +10,7 @@ use super::database::{Content, check_version};
 use super::limits::REPLAY_BYTES_MAX;
 use super::requests::{LoggedStep, Step};
 use anyhow::{Context, Result, bail, ensure};
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mechi_core::apply::state::State;
@@ -26,7 +27,6 @@ use mechi_proto::etcdserverpb::request_op::Request as Op;
 use mechi_proto::etcdserverpb::{AlarmType, RequestOp, TxnRequest};
 use mechi_proto::mechipb::command::Request;
 use mechi_proto::mechipb::{Batch, Command};
-use ring::digest::{SHA256, digest};
 
 /// This module follows the rules of this version of etcd, and of the later ones that are known.
 const VERSION: Version = Version { major: 3, minor: 7 };

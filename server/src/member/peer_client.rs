@@ -8,7 +8,6 @@ use crate::peer::Transport;
 use anyhow::{Error, Result};
 use mechi_net::http;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 /// Why a request got no response.
@@ -53,11 +52,8 @@ pub(super) async fn json<T: DeserializeOwned>(url: &Url, transport: Transport<'_
 
 /// Sends one HTTP request over `stream`: a GET if `body` is empty, and otherwise a POST. Returns the response's status
 /// and body.
-pub(crate) async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    path: &str,
-    body: &str,
-) -> Result<(u16, Vec<u8>)> {
-    let response = http::send(stream, http::request("peer", path), body.to_owned(), PEER_HTTP_BODY_BYTES_MAX).await;
+pub(crate) async fn exchange(stream: impl http::Stream, path: &str, body: &str) -> Result<(u16, Vec<u8>)> {
+    let request = http::request("peer", path).method(if body.is_empty() { "GET" } else { "POST" });
+    let response = http::send(stream, request, body.to_owned(), PEER_HTTP_BODY_BYTES_MAX).await;
     response.map(|(status, body)| (status, body.into())).map_err(Error::from_boxed)
 }

@@ -109,8 +109,7 @@ impl<'a> Transport<'a> {
     ///
     /// # Errors
     ///
-    /// The lookup, the connection or the handshake fails. The kind is `ConnectionRefused` only if every address
-    /// refuses, because the guards of a recovery take that as proof that no member listens.
+    /// The lookup, the connection or the handshake fails.
     pub(crate) async fn dial(&self, url: &Url, protocol: &[u8]) -> io::Result<Connection> {
         let Timeouts { connect, silence } = self.timeouts;
         let timed_out = |what, time| io::Error::new(ErrorKind::TimedOut, format!("no {what} within {time:?}"));

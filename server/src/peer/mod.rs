@@ -37,7 +37,7 @@ mod shared;
 mod timeouts;
 
 pub use dial::Transport;
-pub(crate) use dial::{Connection, host};
+pub(crate) use dial::host;
 pub use fence::Fence;
 pub use hello::{History, Lane, Removal};
 pub use peers::{PeerStatus, Peers, PeersConfig};

@@ -9,10 +9,8 @@ use super::peers::{Asker, Heard, NoAnswer};
 use crate::config::urls::Url;
 use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use futures_util::future::join_all;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
+use mechi_net::http;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -98,18 +96,11 @@ pub(super) async fn ask(asker: &Asker, cluster: u64, url: &Url, revision: i64) -
 
 /// Sends the request of etcd's `etcdserver/corrupt.go`, which is a GET with a body. Returns the response's JSON.
 async fn request_hash(asker: &Asker, cluster: u64, url: &Url, revision: i64) -> Result<Value> {
-    let stream = TokioIo::new(asker.transport().dial(url, b"http/1.1").await?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    // This task ends when `sender` is dropped.
-    tokio::spawn(connection);
+    let stream = asker.transport().dial(url, b"http/1.1").await?;
+    let request = http::request("peer", "/members/hashkv").header("x-etcd-cluster-id", format!("{cluster:x}"));
+    let response = http::send(stream, request, format!(r#"{{"revision":{revision}}}"#), PEER_HTTP_BODY_BYTES_MAX);
 
-    let body = Full::new(Bytes::from(format!(r#"{{"revision":{revision}}}"#)));
-    let request = mechi_net::http::request("peer", "/members/hashkv")
-        .header("x-etcd-cluster-id", format!("{cluster:x}"))
-        .body(body)?;
-    let response = sender.send_request(request).await?;
-    ensure!(response.status().is_success(), "status {}", response.status());
-
-    let body = Limited::new(response.into_body(), PEER_HTTP_BODY_BYTES_MAX).collect().await;
-    Ok(serde_json::from_slice(&body.map_err(anyhow::Error::from_boxed)?.to_bytes())?)
+    let (status, body) = response.await.map_err(anyhow::Error::from_boxed)?;
+    ensure!(status == 200, "status {status}");
+    Ok(serde_json::from_slice(&body)?)
 }

@@ -12,13 +12,14 @@ use crate::config::urls::Url;
 use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
 use crate::member::peer_probe::{self, Found};
 use crate::member::{peer_client, peer_info};
-use crate::peer::{self, Transport};
+use crate::peer::Transport;
 use crate::tls::Tls;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use http_body_util::Full;
 use mechi_core::snapshot::manifest::Manifest;
-use mechi_net::http;
+use mechi_net::http::{self, Connection};
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -74,9 +75,6 @@ pub(super) type Heard = BTreeMap<Peer, Result<Answer, NoAnswer>>;
 
 /// The standing that this member tells its peers; `None` while it reads etcd's files.
 pub(super) type Published = Arc<Mutex<Option<Standing>>>;
-
-/// A connection to a peer URL.
-type Connection = http::Connection<peer::Connection>;
 
 /// What a member remembers between two polls of a peer URL.
 #[derive(Default)]
@@ -210,14 +208,13 @@ impl Asker {
     async fn get_standing(&self, url: &Url, kept: &mut Option<Connection>) -> Result<(u16, Bytes)> {
         let time_limit = self.transport().timeouts.first_response(url);
         if let Some(connection) = kept
-            && let Ok(response) = get_on(connection, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await
+            && let Ok(response) = within(time_limit, get_again(connection)).await
         {
             return Ok(response);
         }
         *kept = None;
 
-        let mut connection = self.connect(url).await?;
-        let (status, body) = get_on(&mut connection, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await?;
+        let (connection, (status, body)) = self.open(url, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await?;
 
         // An etcd is about to be replaced, perhaps at another address. A poll on its connection could then hang.
         if matches!(status, 200 | 503) {
@@ -252,15 +249,26 @@ impl Asker {
 
     /// Sends a GET on a new connection, and returns the status and the body of the response.
     async fn get(&self, url: &Url, path: &str, bytes_max: usize, time_limit: Duration) -> Result<(u16, Bytes)> {
-        get_on(&mut self.connect(url).await?, path, bytes_max, time_limit).await
+        Ok(self.open(url, path, bytes_max, time_limit).await?.1)
     }
 
-    async fn connect(&self, url: &Url) -> Result<Connection> {
+    /// Like [`Asker::get`], and also returns the connection.
+    async fn open(
+        &self,
+        url: &Url,
+        path: &str,
+        bytes_max: usize,
+        time_limit: Duration,
+    ) -> Result<(Connection, (u16, Bytes))> {
         let stream = self.transport().dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => anyhow!("connection refused"),
             _ => error.into(),
         })?;
-        Connection::new(stream).await.map_err(anyhow::Error::from_boxed)
+        let exchange = async {
+            let (connection, response) = http::open(stream, http::request(HOST, path).body(Full::default())?).await?;
+            Ok((connection, http::read(response, bytes_max).await?))
+        };
+        within(time_limit, exchange).await
     }
 
     pub(super) fn transport(&self) -> Transport<'_> {
@@ -268,15 +276,15 @@ impl Asker {
     }
 }
 
-/// Sends a GET, and returns the status and the body of the response.
-async fn get_on(
-    connection: &mut Connection,
-    path: &str,
-    bytes_max: usize,
-    time_limit: Duration,
-) -> Result<(u16, Bytes)> {
-    let response = connection.send(http::request(HOST, path), String::new(), bytes_max);
-    let response = timeout(time_limit, response).await.ok();
+/// Requests [`PATH`] on a connection that has served an earlier request.
+async fn get_again(connection: &mut Connection) -> Result<(u16, Bytes), http::Error> {
+    connection.ready().await?;
+    let response = connection.send_request(http::request(HOST, PATH).body(Full::default())?).await?;
+    http::read(response, PEER_HTTP_BODY_BYTES_MAX).await
+}
+
+async fn within<T>(time_limit: Duration, exchange: impl Future<Output = Result<T, http::Error>>) -> Result<T> {
+    let response = timeout(time_limit, exchange).await.ok();
     response.with_context(|| format!("no response within {time_limit:?}"))?.map_err(anyhow::Error::from_boxed)
 }
 

@@ -5,7 +5,6 @@ use futures_util::{StreamExt, stream};
 use mechi_net::discovery;
 use mechi_pki::Certificate;
 use std::net::IpAddr;
-use tokio::task::spawn_blocking;
 
 /// Checks, as etcd does, that a certificate is for the address `from`. A certificate without names passes.
 ///
@@ -32,13 +31,7 @@ pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String])
     let forward =
         stream::iter(names).map(move |name| resolves_to(name, from)).buffer_unordered(CERTIFICATE_LOOKUPS_MAX);
     let has_host_names = owner.host_names().next().is_some();
-    let reverse = async {
-        if !has_host_names {
-            return false;
-        }
-        let names = spawn_blocking(move || discovery::names_of(from)).await.unwrap_or_default();
-        names.iter().any(|name| is_covered(name))
-    };
+    let reverse = async { has_host_names && discovery::names_of(from).await.iter().any(|name| is_covered(name)) };
 
     let mut lookups = stream::select(forward, stream::once(reverse)).boxed();
     while let Some(is_match) = lookups.next().await {

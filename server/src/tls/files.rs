@@ -77,6 +77,8 @@ mod tests {
             made.certificate.replace('\n', "\r\n"),
             format!("subject=CN = m1\n\n{}", made.certificate),
             format!("{}{}", made.key, made.certificate),
+            format!("{}\n{}", &made.certificate[..100], made.certificate),
+            format!("#{}{}", authority.issue_with(Wanted::default()).certificate, made.certificate),
         ] {
             assert_eq!(certificates(saved.as_bytes()).unwrap(), chain, "{saved:?}");
         }
@@ -105,6 +107,8 @@ mod tests {
         ] {
             assert_eq!(error, wanted);
         }
+        let with_headers = made.key.replacen("KEY-----", "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: DES-CBC,00\n", 1);
+        assert_eq!(key(with_headers.as_bytes()), key(encrypted.as_bytes()));
         let cut = &made.certificate[..made.certificate.len() / 2];
         assert!(certificates(cut.as_bytes()).unwrap_err().starts_with("the file is no valid PEM"), "{cut}");
     }

@@ -1,6 +1,7 @@
 //! Tokens as clients send them: simple ones, signed ones, and arbitrary claims under a valid signature.
 
 use super::parts::{REPAIRED, join, split};
+use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use http::{HeaderMap, HeaderValue};
@@ -9,7 +10,6 @@ use mechi_server::auth::jwt::Jwt;
 use mechi_server::auth::tokens::hash;
 use mechi_server::auth::{Authenticator, Credentials, Found};
 use mechi_server::config::{AuthToken, JwtOptions};
-use ring::hmac;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

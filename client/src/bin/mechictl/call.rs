@@ -59,18 +59,18 @@ impl Call {
     }
 
     /// Sets flags that are not on the command line from the environment and DNS. Only the first call has an effect.
-    pub(crate) fn read_environment(&mut self) -> Result<(), Exit> {
+    pub(crate) async fn read_environment(&mut self) -> Result<(), Exit> {
         if self.is_environment_read {
             return Ok(());
         }
         self.is_environment_read = true;
 
         environment::apply(&self.program, &self.path, &mut self.flags, &self.variables)?;
-        self.discover_endpoints()
+        self.discover_endpoints().await
     }
 
     /// With `--discovery-srv`, takes the endpoints from SRV records.
-    fn discover_endpoints(&mut self) -> Result<(), Exit> {
+    async fn discover_endpoints(&mut self) -> Result<(), Exit> {
         let domain = self.flags.text("discovery-srv").to_owned();
         if domain.is_empty() {
             return Ok(());
@@ -80,6 +80,7 @@ impl Call {
         }
 
         let mut urls = mechi_net::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain)
+            .await
             .map_err(|why| Exit::new(ERROR, why.to_string()))?;
         urls.retain(|url| self.is_safe_srv_target(url, &domain));
         if urls.is_empty() {

@@ -37,7 +37,7 @@ pub(crate) struct Session {
 impl Session {
     /// Reads environment and flags, and creates the client. With credentials it connects at once.
     pub(crate) async fn open(call: &mut Call) -> Result<Self, Exit> {
-        call.read_environment()?;
+        call.read_environment().await?;
 
         // etcdctl reports an invalid format only after the errors of the other flags.
         let printer = call.printer();

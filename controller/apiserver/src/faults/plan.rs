@@ -6,7 +6,7 @@
 
 use super::{Kind, StepClass};
 use crate::limits::FAULT_STEPS_MAX;
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 /// On average, a seed injects a fault at one in this many steps.

@@ -1,9 +1,9 @@
 //! Each method signs what it verifies, and nothing else is accepted.
 
 use super::*;
+use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use ring::hmac;
 use std::path::PathBuf;
 
 /// A token that OpenSSL has signed with the RSA key, valid until 2100.

@@ -1,12 +1,11 @@
 //! The `AWS_` variables, read as AWS's SDKs read them.
 
 use super::container::Container;
-use super::transport::{Transport, is_local};
-use anyhow::{Context, Result, anyhow, ensure};
+use super::transport::{Proxies, Transport, is_local};
+use anyhow::{Result, anyhow, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderMap, HeaderValue, Uri};
-use hyper_util::client::proxy::matcher::Matcher;
 use md5::{Digest, Md5};
 use mechi_proto::mechi::v1::BackupPlace;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
@@ -253,12 +252,8 @@ fn with_endpoints(mut builder: AmazonS3Builder, variables: &Variables, bucket: &
 /// Makes the HTTP client, with the operator's proxies and certificate authorities.
 fn transport(variables: &Variables) -> Result<Transport> {
     let proxy = |name: &str| variables.first(&[name, &name.to_ascii_uppercase()]).unwrap_or_default();
-    let proxies = Matcher::builder().https(proxy("https_proxy")).http(proxy("http_proxy")).no(proxy("no_proxy"));
-
-    // A proxy that cannot be read must not be bypassed. Its URL may hold a password, so the error does not show it.
-    let proxies = proxies.build_strict().ok().context("https_proxy or http_proxy is not the URL of a proxy")?;
-
-    Transport::new(variables.get("AWS_CA_BUNDLE"), proxies).context("AWS_CA_BUNDLE")
+    let proxies = Proxies { http: proxy("http_proxy"), https: proxy("https_proxy"), exceptions: proxy("no_proxy") };
+    Transport::new(variables.get("AWS_CA_BUNDLE"), &proxies)
 }
 
 /// The address of a bucket in virtual-hosted style; `None` if the endpoint is an IP address, which has no subdomains.

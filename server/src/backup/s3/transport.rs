@@ -9,186 +9,109 @@ use crate::backup::limits::{
     ERROR_BYTES_MAX, IDLE_CONNECTIONS_MAX, IDLE_MAX, OBJECT_BYTES_MAX, SEND_BYTES_PER_SECOND_MIN, SILENCE_MAX,
 };
 use anyhow::{Context, Result, anyhow, ensure};
-use http::header::{AUTHORIZATION, HOST, PROXY_AUTHORIZATION};
-use http::{Request, Response, StatusCode, Uri};
+use http::header::AUTHORIZATION;
+use http::{Response, StatusCode};
 use http_body_util::BodyExt;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use hyper_util::rt::TokioIo;
-use mechi_net::Connector;
 use mechi_pki::{Certificate, Roots, Verifier};
 use object_store::ClientOptions;
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpService};
-use object_store::client::{HttpRequest, HttpRequestBody, HttpResponse};
-use parking_lot::Mutex;
+use object_store::client::{HttpRequest, HttpResponse};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::{Body, Client, NoProxy, Proxy, redirect};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::time::Duration;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
-use tokio_util::either::Either;
 
+/// The time for the lookup, the connection, a proxy's tunnel and the handshake. A slow lookup goes on for the retry.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends requests over HTTP/1.1, and keeps its connections. It follows no redirect.
-///
-/// Requests are already signed when they arrive here. The transport adds only the `Host` header, spelled as it was
-/// signed, and the credentials for a proxy.
-#[derive(Clone, Debug)]
-pub(super) struct Transport {
-    tls: Arc<ClientConfig>,
-    proxies: Arc<Matcher>,
-    idle: Arc<Mutex<Vec<Idle>>>,
+/// This machine and the clouds' metadata services, for which no proxy is used.
+const NEVER_PROXIED: &str = "localhost,127.0.0.0/8,::1,169.254.0.0/16,fd00:ec2::/32";
+
+/// The values of the variables that name proxies. Those that are not set are empty.
+pub(super) struct Proxies<'a> {
+    pub(super) http: &'a str,
+    pub(super) https: &'a str,
+    pub(super) exceptions: &'a str,
 }
 
-/// A connection that waits for its next request.
-#[derive(Debug)]
-struct Idle {
-    /// The scheme, the host and the port.
-    origin: String,
-    since: Instant,
-    sender: SendRequest<HttpRequestBody>,
+/// Sends requests, which are already signed, over HTTP/1.1. It follows no redirect.
+#[derive(Clone, Debug)]
+pub(super) struct Transport {
+    client: Client,
 }
 
 impl Transport {
     /// Trusts the certificates in `ca_file`, or else those of the system.
-    pub(super) fn new(ca_file: Option<&str>, proxies: Matcher) -> Result<Self> {
-        let roots = match ca_file {
-            Some(path) => {
-                let bytes = std::fs::read(path).with_context(|| format!("read {path}"))?;
-                mechi_pki::file::certificates(&bytes).map_err(|why| anyhow!("{path}: {why}"))?
-            }
-            None => {
-                let system = rustls_native_certs::load_native_certs().certs;
-                system.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
-            }
-        };
-
+    pub(super) fn new(ca_file: Option<&str>, proxies: &Proxies<'_>) -> Result<Self> {
+        let roots = roots(ca_file).context("AWS_CA_BUNDLE")?;
         let tls = mechi_pki::client_builder()
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier::new(Arc::new(Roots(roots)))))
+            .with_custom_certificate_verifier(Arc::new(Verifier::new(Arc::new(roots))))
             .with_no_client_auth();
-        Ok(Self { tls: Arc::new(tls), proxies: Arc::new(proxies), idle: Arc::default() })
-    }
+        let mut builder = Client::builder()
+            .tls_backend_preconfigured(tls)
+            .dns_resolver(SharedLookups)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(IDLE_MAX)
+            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .redirect(redirect::Policy::none())
+            .no_proxy();
 
-    /// The proxy for a URL. Requests to this machine and to the cloud's metadata services (link-local addresses and
-    /// `fd00:ec2::/32`) never use a proxy.
-    fn proxy(&self, uri: &Uri) -> Option<Intercept> {
-        let host = uri.host()?;
-        let is_metadata = match host.trim_matches(['[', ']']).parse() {
-            Ok(IpAddr::V4(ip)) => ip.is_link_local(),
-            Ok(IpAddr::V6(ip)) => ip.segments()[..2] == [0xfd00, 0xec2],
-            Err(_) => false,
-        };
-        if is_local(host) || is_metadata { None } else { self.proxies.intercept(uri) }
-    }
-
-    /// Opens a connection to the host of `uri`, directly or through `proxy`.
-    async fn open(&self, uri: &Uri, proxy: Option<&Intercept>) -> Result<SendRequest<HttpRequestBody>> {
-        let (host, port) = host_and_port(uri)?;
-        let connect = async |(host, port)| Connector::new(CONNECT_TIMEOUT).connect(host, port).await;
-
-        let stream = match proxy {
-            None => Either::Left(connect((host, port)).await?),
-            Some(proxy) => {
-                let via = format!("the proxy {}", proxy.uri());
-                ensure!(is_plain_http(proxy.uri()), "{via} must have an http:// URL");
-                let tcp = connect(host_and_port(proxy.uri())?).await.context(via.clone())?;
-
-                // A proxy forwards plain requests itself. TLS needs a tunnel.
-                if is_plain_http(uri) {
-                    Either::Left(tcp)
-                } else {
-                    let authority = format!("{}:{port}", uri.host().unwrap_or(host));
-                    let attempt = timeout(SILENCE_MAX, tunnel(tcp, proxy, authority)).await;
-                    let tunnel = attempt.context("no response").context(via.clone())?;
-                    Either::Right(tunnel.context(via)?)
-                }
-            }
-        };
-        if is_plain_http(uri) {
-            return handshake(stream).await;
+        // A proxy that cannot be read must not be bypassed. Its URL may hold a password, so the error does not show it.
+        let unreadable = |_| anyhow!("https_proxy or http_proxy is not the URL of a proxy");
+        let exceptions = NoProxy::from_string(&format!("{NEVER_PROXIED},{}", proxies.exceptions));
+        if !proxies.http.is_empty() {
+            builder = builder.proxy(Proxy::http(proxies.http).map_err(unreadable)?.no_proxy(exceptions.clone()));
         }
-
-        let tls = TlsConnector::from(self.tls.clone()).connect(mechi_pki::server_name(host)?, stream);
-        let stream = timeout(SILENCE_MAX, tls).await.context("no TLS handshake")??;
-        handshake(stream).await
-    }
-
-    /// Takes the newest idle connection to `origin`, if that still works.
-    async fn reuse(&self, origin: &str) -> Option<SendRequest<HttpRequestBody>> {
-        let mut sender = {
-            let mut idle = self.idle.lock();
-            idle.retain(|idle| idle.since.elapsed() < IDLE_MAX);
-            let newest = idle.iter().rposition(|idle| idle.origin == origin)?;
-            idle.remove(newest).sender
-        };
-
-        timeout(CONNECT_TIMEOUT, sender.ready()).await.ok()?.ok()?;
-        Some(sender)
-    }
-
-    /// Keeps a connection for the next request.
-    fn keep(&self, origin: String, sender: SendRequest<HttpRequestBody>) {
-        let mut idle = self.idle.lock();
-        if idle.len() == IDLE_CONNECTIONS_MAX {
-            idle.remove(0);
+        if !proxies.https.is_empty() {
+            builder = builder.proxy(Proxy::https(proxies.https).map_err(unreadable)?.no_proxy(exceptions));
         }
-        idle.push(Idle { origin, since: Instant::now(), sender });
+        Ok(Self { client: builder.build().map_err(unreadable)? })
     }
 
     /// Sends a request, and reads its whole response.
-    async fn exchange(&self, mut request: HttpRequest) -> Result<Response<Vec<u8>>> {
-        let uri = request.uri().clone();
-        let authority = uri.authority().context("the URL has no host")?.as_str();
-        let origin = format!("{}://{authority}", uri.scheme_str().unwrap_or_default());
-        let proxy = self.proxy(&uri);
-
-        let mut sender = match self.reuse(&origin).await {
-            Some(sender) => sender,
-            None => self.open(&uri, proxy.as_ref()).await?,
-        };
-
-        // The signature covers the host in lower case, and without its default port.
-        let default_port = if is_plain_http(&uri) { ":80" } else { ":443" };
-        let host = authority.strip_suffix(default_port).unwrap_or(authority);
-        request.headers_mut().insert(HOST, host.to_ascii_lowercase().parse()?);
-
-        // A proxy that forwards the request needs its whole URL. A server gets only the path.
-        match &proxy {
-            Some(proxy) if is_plain_http(&uri) => add_proxy_credentials(&mut request, proxy),
-            _ => *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?,
-        }
-
+    async fn exchange(&self, request: HttpRequest) -> Result<Response<Vec<u8>>> {
         let send_time = Duration::from_secs((request.body().content_length() / SEND_BYTES_PER_SECOND_MIN) as u64);
-        let response =
-            timeout(SILENCE_MAX + send_time, sender.send_request(request)).await.context("no response")??;
-        let response = read_body(response).await?;
 
-        self.keep(origin, sender);
-        Ok(response)
+        // The URL may hold a token, so the errors do not show it.
+        let sending = async { self.client.execute(request.map(Body::wrap).try_into()?).await };
+        let response = timeout(SILENCE_MAX + send_time, sending).await.context("no response")?;
+        read_body(response.map_err(reqwest::Error::without_url)?.into()).await
+    }
+}
+
+fn roots(ca_file: Option<&str>) -> Result<Roots> {
+    let Some(path) = ca_file else {
+        let system = rustls_native_certs::load_native_certs().certs;
+        return Ok(Roots(system.iter().filter_map(|der| Certificate::parse(der).ok()).collect()));
+    };
+
+    let bytes = std::fs::read(path).with_context(|| format!("read {path}"))?;
+    mechi_pki::file::certificates(&bytes).map(Roots).map_err(|why| anyhow!("{path}: {why}"))
+}
+
+/// Resolves names with [`mechi_net::lookup`], so that a dead name server takes no thread from file I/O.
+struct SharedLookups;
+
+impl Resolve for SharedLookups {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move { Ok(Box::new(mechi_net::lookup(name.as_str(), 0).await?.into_iter()) as Addrs) })
     }
 }
 
 /// Reads the body of a response, within the bounds of its size and of each wait.
-async fn read_body(response: Response<hyper::body::Incoming>) -> Result<Response<Vec<u8>>> {
+async fn read_body(response: Response<Body>) -> Result<Response<Vec<u8>>> {
     let (head, mut frames) = response.into_parts();
     let bytes_max = if head.status.is_success() { OBJECT_BYTES_MAX } else { ERROR_BYTES_MAX };
 
     let mut body = Vec::new();
     while let Some(frame) = timeout(SILENCE_MAX, frames.frame()).await.context("the response stalls")? {
-        body.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        body.extend_from_slice(&frame.map_err(reqwest::Error::without_url)?.into_data().unwrap_or_default());
         ensure!(body.len() <= bytes_max, "a response with status {} has more than {bytes_max} bytes", head.status);
     }
     Ok(Response::from_parts(head, body))
-}
-
-fn add_proxy_credentials(request: &mut HttpRequest, proxy: &Intercept) {
-    if let Some(credentials) = proxy.basic_auth() {
-        request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
-    }
 }
 
 /// Checks and normalizes a response, so that object_store cannot misread it. Returns an error if the request should be
@@ -252,41 +175,6 @@ impl HttpService for Transport {
 /// Whether the host of a URL is this machine.
 pub(super) fn is_local(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-}
-
-fn is_plain_http(uri: &Uri) -> bool {
-    uri.scheme_str() == Some("http")
-}
-
-/// The host and the port of a URL.
-fn host_and_port(uri: &Uri) -> Result<(&str, u16)> {
-    let host = uri.host().context("the URL has no host")?.trim_matches(['[', ']']);
-    let default_port = if is_plain_http(uri) { 80 } else { 443 };
-    Ok((host, uri.port_u16().unwrap_or(default_port)))
-}
-
-/// Begins HTTP/1.1 on a stream, and spawns the task that drives the connection.
-async fn handshake(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<SendRequest<HttpRequestBody>> {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // An error of the connection reaches the request, so the task needs no handle.
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
-}
-
-/// Asks a proxy for a connection to `authority`.
-async fn tunnel(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    proxy: &Intercept,
-    authority: String,
-) -> Result<TokioIo<hyper::upgrade::Upgraded>> {
-    let mut request = Request::connect(&authority).header(HOST, &authority).body(HttpRequestBody::empty())?;
-    add_proxy_credentials(&mut request, proxy);
-
-    let response = handshake(stream).await?.send_request(request).await?;
-    ensure!(response.status().is_success(), "it refuses CONNECT {authority} with status {}", response.status());
-    Ok(TokioIo::new(hyper::upgrade::on(response).await?))
 }
 
 /// The credentials in a request, which an error response may repeat.

@@ -3,18 +3,20 @@
 use crate::config::urls::Url;
 use crate::config::{Config, Discovery, addresses};
 use anyhow::{Context, Error, Result, bail, ensure};
+use futures_util::future::join_all;
 use mechi_core::limits::MEMBERS_MAX;
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 
-/// Returns `config` with the initial cluster that the SRV records name. Blocks while it asks the name server.
-pub(super) fn resolve(config: Config) -> Result<Config> {
+/// Returns `config` with the initial cluster that the SRV records name.
+pub(super) async fn resolve(config: Config) -> Result<Config> {
     let Some(Discovery { domain, suffix }) = &config.discovery else { return Ok(config) };
 
     let records = mechi_net::discovery::urls("etcd-server", suffix, domain)
+        .await
         .map_err(Error::from_boxed)
         .with_context(|| format!("--discovery-srv={domain}"))?;
-    let own_addresses: Vec<SocketAddr> = config.advertise_peer_urls.iter().flat_map(socket_addresses).collect();
+    let own_addresses = join_all(config.advertise_peer_urls.iter().map(socket_addresses)).await.concat();
 
     let mut cluster = BTreeMap::new();
     for text in &records {
@@ -27,7 +29,7 @@ pub(super) fn resolve(config: Config) -> Result<Config> {
         );
 
         let is_own = config.advertise_peer_urls.contains(&url)
-            || socket_addresses(&url).any(|address| own_addresses.contains(&address));
+            || socket_addresses(&url).await.iter().any(|address| own_addresses.contains(address));
         // The records contain no member names. Use the URL as another member's name until it publishes its real name.
         let name = if is_own { &config.name } else { text };
 
@@ -51,6 +53,6 @@ pub(super) fn resolve(config: Config) -> Result<Config> {
 }
 
 /// The addresses of a URL; none if its host is not in DNS yet.
-fn socket_addresses(url: &Url) -> impl Iterator<Item = SocketAddr> + use<> {
-    (url.host(), url.port()).to_socket_addrs().into_iter().flatten()
+async fn socket_addresses(url: &Url) -> Vec<SocketAddr> {
+    mechi_net::lookup(url.host(), url.port()).await.unwrap_or_default()
 }

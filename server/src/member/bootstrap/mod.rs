@@ -74,8 +74,7 @@ impl Bootstrap {
             return Self::from_directory(config, identity);
         }
 
-        let config = config.clone();
-        let config = tokio::task::spawn_blocking(move || discovery::resolve(config)).await??;
+        let config = discovery::resolve(config.clone()).await?;
         if config.joins { Self::join(&config, tls).await } else { Self::from_flags(&config) }
     }
 

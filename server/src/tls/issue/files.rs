@@ -102,9 +102,10 @@ pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
     }
 
     let pem = std::io::read_to_string(file).with_context(|| format!("read {shown}"))?;
-    let pkcs8 =
-        mechi_pki::file::pkcs8(pem.as_bytes()).map_err(|why| anyhow!("{shown} is damaged or unusable: {why}"))?;
-    KeyPair::try_from(pkcs8)
+    let key =
+        mechi_pki::file::private_key(pem.as_bytes()).map_err(|why| anyhow!("{shown} is damaged or unusable: {why}"))?;
+    key.to_pkcs8()
+        .and_then(|pkcs8| KeyPair::try_from(pkcs8).ok())
         .with_context(|| format!("{shown} has a kind of key with which Mechi cannot sign certificates"))
 }
 

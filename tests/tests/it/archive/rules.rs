@@ -3,11 +3,11 @@
 //! The sources are AWS's pages on Signature Version 4, on PutObject and on S3's error responses, and Google's on
 //! canonical requests. None of this is shared with the product, or follows what the product happens to send.
 
+use aws_lc_rs::{digest, hmac};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use md5::{Digest, Md5};
 use mechi_text::moment::{self, Moment};
-use ring::{digest, hmac};
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 

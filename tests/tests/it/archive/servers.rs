@@ -82,7 +82,7 @@ impl Bucket {
         server.env = env.map(|(name, value)| (format!("MINIO_{name}"), value.into())).into();
         let create = |bucket: &Self| {
             let put = |query: &str, body: &str| {
-                let hash = ring::digest::digest(&ring::digest::SHA256, body.as_bytes());
+                let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body.as_bytes());
                 let hash: String = hash
                     .as_ref()
                     .iter()

@@ -9,8 +9,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// Replaces this process by the server's program, so it returns only with an error.
-pub(super) fn run(call: &mut Call) -> Result<(), Exit> {
-    call.read_environment()?;
+pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
+    call.read_environment().await?;
     let subcommand = *call.path.last().expect("the root is there");
     let name = subcommand.name;
     let [source] = call.args() else {

@@ -126,9 +126,9 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::Options => help::options(call),
         Action::Completion => help::completion(call),
         Action::SnapshotSave => snapshot::save(call).await,
-        Action::SnapshotStatus => snapshot::status(call),
+        Action::SnapshotStatus => snapshot::status(call).await,
         Action::SnapshotRestore => snapshot::restore(call),
-        Action::Backup => backup::run(call),
+        Action::Backup => backup::run(call).await,
         Action::MakeMirror => mirror::run(call).await,
     }
 }

@@ -162,10 +162,10 @@ fn rename_durably(part: &Path, path: &Path) -> Result<(), String> {
 }
 
 /// Prints what a snapshot holds.
-pub(super) fn status(call: &mut Call) -> Result<(), Exit> {
+pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot status requires exactly one argument")) };
     let path = PathBuf::from(OsStr::from_bytes(path));
-    call.read_environment()?;
+    call.read_environment().await?;
     let printer = call.printer()?;
 
     let status = snapshot::status(&path).map_err(|why| Exit::new(ERROR, format!("{}: {why}", path.display())))?;

@@ -35,7 +35,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(bad_args("doctor takes no arguments: name the members with --endpoints"));
     }
-    call.read_environment()?;
+    call.read_environment().await?;
     let printer = call.printer()?;
     if !matches!(printer.format, Format::Simple | Format::Json) {
         return Err(Exit::new(BAD_FEATURE, "--write-out must be simple or json for this command"));

@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
-    call.read_environment()?;
+    call.read_environment().await?;
     let format = match call.flags.text("output") {
         "" => call.flags.text("write-out"),
         given => given,

@@ -107,7 +107,7 @@ impl Identity {
         let option_names = ["namespace", "only-deleted", "without-leases", "live-leases", "backup"];
         let options = option_names.map(|name| flags.printed(name));
         let text = format!("{:?}", (header.cluster_id, &keys.key[..], &keys.end[..], flags.bytes("from"), options));
-        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text.as_bytes());
 
         let mut name = String::new();
         for byte in &digest.as_ref()[..8] {
