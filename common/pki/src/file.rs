@@ -24,7 +24,9 @@ pub struct Block {
 pub fn blocks(bytes: &[u8]) -> Vec<Block> {
     // In a bundle of concatenated files, a byte order mark can start any line.
     let text = String::from_utf8_lossy(bytes);
-    let lines: Vec<&str> = text.split(['\n', '\r', '\u{feff}']).filter(|line| !line.is_empty()).collect();
+    let is_header = |line: &str| line.contains(':');
+    let lines: Vec<&str> =
+        text.split(['\n', '\r', '\u{feff}']).filter(|line| !line.is_empty() && !is_header(line)).collect();
 
     // Each block is parsed alone, so that a damaged one does not hide the next.
     let sections = lines.chunk_by(|_, next| !next.starts_with(BEGIN)).filter(|lines| lines[0].starts_with(BEGIN));
@@ -56,15 +58,12 @@ fn parse_certificate(block: &Block) -> Result<Certificate, String> {
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
     const ENCRYPTED: &str = "the private key is encrypted, and no password can be entered here: store it decrypted";
 
-    // OpenSSL's older encryption has headers, and `blocks` skips a block with those.
+    let block = &find(bytes, &[PRIVATE_KEY], "private key")?[0];
     let has_old_encryption = || String::from_utf8_lossy(bytes).contains("Proc-Type: 4,ENCRYPTED");
-    let found = find(bytes, &[PRIVATE_KEY], "private key");
-    let block = &found.map_err(|reason| if has_old_encryption() { ENCRYPTED.into() } else { reason })?[0];
-
     match block.label.as_str() {
         "OPENSSH PRIVATE KEY" => Err("the private key has OpenSSH's format, and not PKCS #1, PKCS #8 or SEC 1".into()),
         "ENCRYPTED PRIVATE KEY" => Err(ENCRYPTED.into()),
-        _ => PrivateKey::parse(&block.der),
+        _ => PrivateKey::parse(&block.der).map_err(|why| if has_old_encryption() { ENCRYPTED.into() } else { why }),
     }
 }
 

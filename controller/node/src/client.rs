@@ -61,6 +61,7 @@ impl Client {
             "" => server.host().trim_matches(['[', ']']),
             name => name,
         };
+        mechi_pki::server_name(host).with_context(|| format!("its server's name {host:?} is invalid"))?;
         Ok(Self {
             server: format!("{}:{}", server.host(), server.port_u16().unwrap_or(443)),
             host: host.to_owned(),

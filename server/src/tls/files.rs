@@ -77,6 +77,7 @@ mod tests {
             made.certificate.replace('\n', "\r\n"),
             format!("subject=CN = m1\n\n{}", made.certificate),
             format!("{}{}", made.key, made.certificate),
+            made.certificate.replacen("-----\n", "-----\nComment: m1\n\n", 1),
             format!("{}\n{}", &made.certificate[..100], made.certificate),
             format!("#{}{}", authority.issue_with(Wanted::default()).certificate, made.certificate),
         ] {
@@ -107,7 +108,8 @@ mod tests {
         ] {
             assert_eq!(error, wanted);
         }
-        let with_headers = made.key.replacen("KEY-----", "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: DES-CBC,00\n", 1);
+        let with_headers =
+            "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nAAAA\n-----END EC PRIVATE KEY-----";
         assert_eq!(key(with_headers.as_bytes()), key(encrypted.as_bytes()));
         let cut = &made.certificate[..made.certificate.len() / 2];
         assert!(certificates(cut.as_bytes()).unwrap_err().starts_with("the file is no valid PEM"), "{cut}");

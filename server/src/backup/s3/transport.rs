@@ -23,8 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The time for the lookup, the connection, a proxy's tunnel and the handshake. A slow lookup goes on for the retry.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time to look up and connect to a host without TLS. It is short, since outside a cloud the metadata service never
+/// responds. A slow lookup goes on for the retry.
+const PLAIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This machine and the clouds' metadata services, for which no proxy is used.
 const NEVER_PROXIED: &str = "localhost,127.0.0.0/8,::1,169.254.0.0/16,fd00:ec2::/32";
@@ -39,7 +40,16 @@ pub(super) struct Proxies<'a> {
 /// Sends requests, which are already signed, over HTTP/1.1. It follows no redirect.
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
+    http: Route,
+    https: Route,
+}
+
+/// The client for one scheme.
+#[derive(Clone, Debug)]
+struct Route {
     client: Client,
+    /// Tells the reader of an error that a proxy may be the cause. It omits the proxy's URL, which may hold a password.
+    note: String,
 }
 
 impl Transport {
@@ -50,27 +60,34 @@ impl Transport {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Verifier::new(Arc::new(roots))))
             .with_no_client_auth();
-        let mut builder = Client::builder()
-            .tls_backend_preconfigured(tls)
-            .dns_resolver(SharedLookups)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .pool_idle_timeout(IDLE_MAX)
-            .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
-            .redirect(redirect::Policy::none())
-            .no_proxy();
 
-        // A proxy that cannot be read must not be bypassed. Its URL may hold a password, so the error does not show it.
-        let unreadable = |_| anyhow!("https_proxy or http_proxy is not the URL of a proxy");
-        let exceptions = NoProxy::from_string(&format!("{NEVER_PROXIED},{}", proxies.exceptions));
-        if !proxies.http.is_empty() {
-            builder = builder.proxy(Proxy::http(proxies.http).map_err(unreadable)?.no_proxy(exceptions.clone()));
-        }
-        if !proxies.https.is_empty() {
-            builder = builder.proxy(Proxy::https(proxies.https).map_err(unreadable)?.no_proxy(exceptions));
-        }
-        Ok(Self { client: builder.build().map_err(unreadable)? })
+        let route = |variable: &str, proxy: &str, connect_timeout| {
+            let builder = Client::builder()
+                .tls_backend_preconfigured(tls.clone())
+                .dns_resolver(SharedLookups)
+                .connect_timeout(connect_timeout)
+                .pool_idle_timeout(IDLE_MAX)
+                .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+                .redirect(redirect::Policy::none())
+                .no_proxy();
+            if proxy.is_empty() {
+                return anyhow::Ok(Route { client: builder.build()?, note: String::new() });
+            }
+
+            // A proxy that cannot be read must not be bypassed.
+            let exceptions = NoProxy::from_string(&format!("{NEVER_PROXIED},{}", proxies.exceptions));
+            let client = Proxy::all(proxy).and_then(|proxy| builder.proxy(proxy.no_proxy(exceptions)).build());
+            let client = client.ok().with_context(|| format!("{variable} is not the URL of a proxy"))?;
+            Ok(Route { client, note: format!(" ({variable} names a proxy)") })
+        };
+        Ok(Self {
+            http: route("http_proxy", proxies.http, PLAIN_CONNECT_TIMEOUT)?,
+            https: route("https_proxy", proxies.https, SILENCE_MAX)?,
+        })
     }
+}
 
+impl Route {
     /// Sends a request, and reads its whole response.
     async fn exchange(&self, request: HttpRequest) -> Result<Response<Vec<u8>>> {
         let send_time = Duration::from_secs((request.body().content_length() / SEND_BYTES_PER_SECOND_MIN) as u64);
@@ -166,7 +183,9 @@ impl HttpService for Transport {
         let secrets = secrets(&request);
         let is_listing = request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2"));
 
-        let response = self.exchange(request).await.map_err(|error| Transient::Unanswered(format!("{error:#}")));
+        let route = if request.uri().scheme_str() == Some("http") { &self.http } else { &self.https };
+        let response = route.exchange(request).await;
+        let response = response.map_err(|error| Transient::Unanswered(format!("{error:#}{}", route.note)));
         let response = response.and_then(|response| interpret(response, is_listing, &secrets));
         response.map_err(|cause| HttpError::new(HttpErrorKind::Request, cause))
     }

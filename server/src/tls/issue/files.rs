@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, anyhow, bail};
 use rcgen::KeyPair;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
@@ -101,9 +101,9 @@ pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
         bail!("other users can read the key {shown}: `chmod 600 {shown}`");
     }
 
-    let pem = std::io::read_to_string(file).with_context(|| format!("read {shown}"))?;
-    let key =
-        mechi_pki::file::private_key(pem.as_bytes()).map_err(|why| anyhow!("{shown} is damaged or unusable: {why}"))?;
+    let mut bytes = Vec::new();
+    (&file).read_to_end(&mut bytes).with_context(|| format!("read {shown}"))?;
+    let key = mechi_pki::file::private_key(&bytes).map_err(|why| anyhow!("{shown} is damaged or unusable: {why}"))?;
     key.to_pkcs8()
         .and_then(|pkcs8| KeyPair::try_from(pkcs8).ok())
         .with_context(|| format!("{shown} has a kind of key with which Mechi cannot sign certificates"))
