@@ -38,6 +38,8 @@ def test_json_text_and_unreadable_values_lose_nothing(tmp_path: Path) -> None:
         "strings": [*strings, "a\u202e\x9b\x7f\nb"],
         "numbers": [2**64 - 1, -1, 0.5],
         "empty": [{}, [], None],
+        "invisible\u202e": ["a\u202eb", "a\U000e0041\nb", "a\xa0b"],
+        "on": {"y": "1:30", "010": "=", "<<": "a\tb"},
         "z\nz": "end\n\n",
     }
     unreadable = [b"\xff", b"k8s:enc:aescbc:v1:key:x", b"k8s\0\x0a\x7f", b"k8s\0\x0a\x06\x0a\x01\n\x12\x01K"]

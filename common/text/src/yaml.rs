@@ -3,9 +3,12 @@
 //! Scalars are not converted, because only the caller knows whether a value such as `1.10` is a number or a string.
 //!
 //! Aliases are expanded, so a small file could produce a huge tree. [`Bounds`] limits its size.
+//!
+//! The tree is ours, because `serde-saphyr` hides how a scalar was written, and lets a key win over a later `<<`, while
+//! etcd and Kubernetes let the later one win.
 
 use crate::encoding::Flaw;
-use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
+use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, StrInput, Tag};
 use std::collections::BTreeMap;
 
 /// The bounds of a document; one that exceeds them is refused.
@@ -133,9 +136,9 @@ pub fn parse(text: &str, bounds: Bounds) -> Result<Document, Flaw> {
     loop {
         let (event, line) = builder.next_event()?;
         match event {
-            Event::StreamEnd => return Ok(Document { root, next: None }),
-            Event::DocumentStart(_) if root.is_some() => return Ok(Document { root, next: Some(line) }),
-            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
+            Event::StreamEnd { .. } => return Ok(Document { root, next: None }),
+            Event::DocumentStart { .. } if root.is_some() => return Ok(Document { root, next: Some(line) }),
+            Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. } => {}
             event => root = Some(builder.node(event, line, 0)?),
         }
     }
@@ -143,6 +146,9 @@ pub fn parse(text: &str, bounds: Bounds) -> Result<Document, Flaw> {
 
 /// The parser's id for a value without an anchor.
 const NO_ANCHOR: usize = 0;
+
+/// The prefix that `!!` stands for.
+const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
 /// Builds the tree from the parser's events, and keeps it within its bounds.
 struct Builder<'a> {
@@ -159,8 +165,12 @@ impl<'a> Builder<'a> {
     fn next_event(&mut self) -> Result<(Event<'a>, usize), Flaw> {
         match self.events.next_event() {
             Some(Ok((event, span))) => Ok((event, span.start.line())),
+            // The parser reads ahead, so it can reach its own, higher bound on nesting before we reach ours.
+            Some(Err(error)) if matches!(error.kind(), ErrorKind::RecursionLimitExceeded) => {
+                Err(self.too_deep(error.marker().line()))
+            }
             Some(Err(error)) => Err(Flaw::new(error.marker().line(), error.info())),
-            None => Ok((Event::StreamEnd, 0)),
+            None => Err(Flaw::new(1, "the text ends too early")),
         }
     }
 
@@ -168,10 +178,12 @@ impl<'a> Builder<'a> {
     fn node(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Node, Flaw> {
         self.check_depth(depth, line)?;
         let (value, anchor) = match event {
-            Event::Alias(anchor) => return self.expand_alias(anchor, line, depth),
-            Event::Scalar(text, style, anchor, tag) => (self.scalar(text.into(), style, tag.as_deref(), line)?, anchor),
-            Event::SequenceStart(anchor, _) => (Value::List(self.items(depth)?), anchor),
-            Event::MappingStart(anchor, _) => (Value::Mapping(self.entries(depth)?), anchor),
+            Event::Alias { anchor_id, .. } => return self.expand_alias(anchor_id, line, depth),
+            Event::Scalar { value, style, anchor_id, tag, .. } => {
+                (self.scalar(value.into(), style, tag.as_deref(), line)?, anchor_id)
+            }
+            Event::SequenceStart { anchor_id, .. } => (Value::List(self.items(depth)?), anchor_id),
+            Event::MappingStart { anchor_id, .. } => (Value::Mapping(self.entries(depth)?), anchor_id),
             event => return Err(Flaw::new(line, format!("no value, but {event:?}"))),
         };
         let node = Node { line, value };
@@ -200,18 +212,18 @@ impl<'a> Builder<'a> {
 
     fn scalar(&self, text: String, style: ScalarStyle, tag: Option<&Tag>, line: usize) -> Result<Value, Flaw> {
         let Some(tag) = tag else {
-            return Ok(Value::Scalar { text, plain: style == ScalarStyle::Plain, binary: false });
+            return Ok(Value::Scalar { text, plain: matches!(style, ScalarStyle::Plain { .. }), binary: false });
         };
 
         // If a scalar has a tag, the tag decides whether it is a string, regardless of its quotes.
-        let core_tag = if tag.is_yaml_core_schema() { Some(tag.suffix.as_str()) } else { None };
-        let plain = match core_tag {
+        let name = tag.suffix_in_namespace(STANDARD_TAGS);
+        let plain = match name.as_deref() {
             Some("int" | "float" | "bool" | "null") => true,
             Some("str") => false,
             _ if self.bounds.other_tags => false,
             _ => return Err(Flaw::new(line, format!("a value with the tag {tag}, which is not read"))),
         };
-        Ok(Value::Scalar { text, plain, binary: core_tag == Some("binary") })
+        Ok(Value::Scalar { text, plain, binary: name.as_deref() == Some("binary") })
     }
 
     /// Builds the items of a list, up to its end.
@@ -219,7 +231,7 @@ impl<'a> Builder<'a> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                (Event::SequenceEnd, _) => return Ok(items),
+                (Event::SequenceEnd { .. }, _) => return Ok(items),
                 (event, line) => items.push(self.node(event, line, depth + 1)?),
             }
         }
@@ -230,7 +242,7 @@ impl<'a> Builder<'a> {
         let mut entries = Vec::new();
         loop {
             let (key_event, line) = self.next_event()?;
-            if matches!(key_event, Event::MappingEnd) {
+            if matches!(key_event, Event::MappingEnd { .. }) {
                 return Ok(entries);
             }
             let Value::Scalar { text: key, plain, .. } = self.node(key_event, line, depth + 1)?.value else {
@@ -249,11 +261,11 @@ impl<'a> Builder<'a> {
     }
 
     fn check_depth(&self, depth: usize, line: usize) -> Result<(), Flaw> {
-        let bound = self.bounds.depth;
-        if depth > bound {
-            return Err(Flaw::new(line, format!("more than {bound} lists and mappings within each other")));
-        }
-        Ok(())
+        if depth > self.bounds.depth { Err(self.too_deep(line)) } else { Ok(()) }
+    }
+
+    fn too_deep(&self, line: usize) -> Flaw {
+        Flaw::new(line, format!("more than {} lists and mappings within each other", self.bounds.depth))
     }
 
     fn count_values(&mut self, values: usize, line: usize) -> Result<(), Flaw> {
@@ -343,7 +355,8 @@ mod tests {
 
     #[test]
     fn invalid_or_oversized_yaml_is_refused_with_its_line() {
-        let nested = "[".repeat(18);
+        let unclosed = "[".repeat(18);
+        let nested = unclosed.clone() + &"]".repeat(18);
         let mut bomb = "a0: &a0 [1,1,1,1,1,1,1,1,1,1]\n".to_string();
         for n in 1..8 {
             let alias = vec![format!("*a{}", n - 1); 10].join(",");
@@ -358,6 +371,8 @@ mod tests {
                 "more than 16 lists and mappings within each other",
             ),
             (&nested[..], 1, "more than 16 lists and mappings within each other"),
+            (&"[".repeat(1_000), 1, "more than 16 lists and mappings within each other"),
+            (&unclosed, 1, "unclosed bracket '['"),
             (&bomb, 4, "more than 10000 values"),
             ("a: 1\nb: &x [*x]\n", 2, "an alias of a value that it is part of"),
             ("[a]: 1\n", 1, "a key that is a list or a mapping"),

@@ -11,7 +11,3 @@ pub(crate) const PROTOBUF_DEPTH_MAX: usize = 64;
 
 /// The maximum nesting depth of lists and objects. It must stay below the JSON parser's own limit of 128.
 pub const JSON_DEPTH_MAX: usize = 100;
-
-/// We fix missing indentation in YAML one line at a time, and parse the body again after each fix. Once we have
-/// reparsed this many bytes in total, the body is refused.
-pub(crate) const YAML_REPARSED_BYTES_MAX: usize = 1 << 20;

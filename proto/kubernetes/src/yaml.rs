@@ -1,6 +1,8 @@
 //! Reads YAML bodies as JSON, by the rules of YAML 1.1 that Kubernetes follows: `010` is 8, and `yes` is true.
+//!
+//! The rules are ours, because `serde-saphyr` differs from kube-apiserver for `08`, `yEs` and a key `on`.
 
-use super::limits::{BODY_BYTES_MAX, JSON_DEPTH_MAX, YAML_REPARSED_BYTES_MAX};
+use super::limits::{BODY_BYTES_MAX, JSON_DEPTH_MAX};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mechi_text::encoding::{self, Flaw};
@@ -29,7 +31,7 @@ fn parse_json_or_yaml(bytes: &[u8]) -> Result<Value, Flaw> {
     }
 
     refuse_control_characters(&text)?;
-    match parse_with_lenient_indentation(text)? {
+    match yaml::parse(&text, BOUNDS)?.root {
         Some(root) => from_node(root),
         None => Ok(Value::Null),
     }
@@ -40,50 +42,6 @@ fn refuse_control_characters(text: &str) -> Result<(), Flaw> {
     let Some(offset) = text.find(is_forbidden) else { return Ok(()) };
     let line = 1 + text[..offset].matches('\n').count();
     Err(Flaw::new(line, "control characters are not allowed"))
-}
-
-/// Parses YAML, and forgives missing indentation within brackets and quotes.
-///
-/// Our parser follows YAML 1.2, which requires the continuation lines of such a value to be indented. Kubernetes
-/// accepts them without indentation. Indenting them does not change the value, so we indent each line that the parser
-/// rejects, and parse again.
-fn parse_with_lenient_indentation(mut text: String) -> Result<Option<Node>, Flaw> {
-    let mut reparsed_bytes = 0;
-    let mut last_indented_line = 0;
-    loop {
-        let flaw = match yaml::parse(&text, BOUNDS) {
-            Ok(document) => return Ok(document.root),
-            Err(flaw) => flaw,
-        };
-
-        let line = match &*flaw.reason {
-            "invalid indentation" | "invalid indentation in flow construct" => flaw.line,
-            // This error reports the line of the opening quote, not the bad line. Indent the following lines one at a
-            // time.
-            "invalid indentation in quoted scalar" => flaw.line.max(last_indented_line) + 1,
-            _ => return Err(flaw),
-        };
-
-        reparsed_bytes += text.len();
-        let makes_progress = line > last_indented_line;
-        if !makes_progress || reparsed_bytes > YAML_REPARSED_BYTES_MAX {
-            return Err(flaw);
-        }
-        indent_line(&mut text, line);
-        last_indented_line = line;
-    }
-}
-
-/// Indents a line further than all lines above it. Lines count from 1.
-fn indent_line(text: &mut String, line: usize) {
-    let mut line_offset = 0;
-    let mut deepest = 0;
-    for above in text.split_inclusive('\n').take(line - 1) {
-        line_offset += above.len();
-        // The indicators of lists and mappings count as indentation.
-        deepest = deepest.max(above.len() - above.trim_start_matches([' ', '-', '?', ':']).len());
-    }
-    text.insert_str(line_offset, &" ".repeat(deepest + 1));
 }
 
 fn from_node(node: Node) -> Result<Value, Flaw> {

@@ -193,7 +193,7 @@ fn a_file_that_is_no_mapping_is_refused_with_its_line() {
     }
     for (text, line, part) in [
         ("name: a\n\tdata-dir: b\n", 2, "it is indented with a tab: "),
-        ("name: a\nx: [\n", 3, ""),
+        ("name: a\nx: [\n", 2, "unclosed bracket"),
         ("max-txn-ops: 5\nname:\u{a0}a\nwal-dir: b\n", 2, "it has a no-break space (U+00A0): "),
         ("name:\u{a0} a\n\n# A directory.\ndata-dir:\n", 1, "it has a no-break space (U+00A0): "),
     ] {
