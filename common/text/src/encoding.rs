@@ -1,5 +1,7 @@
 //! Decodes a text file from UTF-8 or UTF-16. For any other encoding, the error tells the user to save it as UTF-8.
 
+use encoding_rs::UTF_8;
+
 /// An error in a text file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flaw {
@@ -22,47 +24,24 @@ impl Flaw {
 ///
 /// The flaw names the first line that is in another encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, Flaw> {
-    let text = match bytes {
-        [0xEF, 0xBB, 0xBF, rest @ ..] => utf8(rest)?,
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if is_malformed {
+        // Each malformed sequence has become a replacement character.
+        let before = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        let what = if encoding == UTF_8 { "a character that is not UTF-8" } else { "half a character of UTF-16" };
+        return Err(flaw_after(before, what));
+    }
 
     // A NUL character suggests UTF-32, or UTF-16 without a byte order mark. Both can decode without an error above.
     if let Some((before, _)) = text.split_once('\0') {
-        return Err(flaw_after(before.as_bytes(), "a NUL character"));
+        return Err(flaw_after(before, "a NUL character"));
     }
-    Ok(text)
-}
-
-fn utf8(bytes: &[u8]) -> Result<String, Flaw> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => Err(flaw_after(&bytes[..error.valid_up_to()], "a character that is not UTF-8")),
-    }
-}
-
-fn utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<String, Flaw> {
-    let (pairs, odd_byte) = bytes.as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().copied().map(read_unit).collect();
-
-    // An unpaired surrogate decodes to the replacement character. We also append this character for a leftover byte, so
-    // that one search finds both errors.
-    let mut text = String::from_utf16_lossy(&units);
-    if !odd_byte.is_empty() {
-        text.push(char::REPLACEMENT_CHARACTER);
-    }
-
-    if let Some((before, _)) = text.split_once(char::REPLACEMENT_CHARACTER) {
-        return Err(flaw_after(before.as_bytes(), "half a character of UTF-16"));
-    }
-    Ok(text)
+    Ok(text.into_owned())
 }
 
 /// Builds the error for a bad character. `before` is all text that precedes it, and determines the line number.
-fn flaw_after(before: &[u8], what: &str) -> Flaw {
-    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+fn flaw_after(before: &str, what: &str) -> Flaw {
+    let line = 1 + before.matches('\n').count();
     Flaw::new(line, format!("{what}: save the file as UTF-8"))
 }
 
@@ -72,7 +51,7 @@ mod tests {
 
     #[test]
     fn text_is_read_in_the_encoding_that_its_first_bytes_name() {
-        let text = "name: é\nx: 1\n";
+        let text = "name: é\nx: \u{fffd}\n";
         let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
         for bytes in [
             text.as_bytes().to_vec(),
