@@ -341,11 +341,12 @@ fn every_listed_dependency_is_used() {
     // Code that a crate includes from elsewhere, and crates that generated code uses.
     let included = [("server/core/", "tests/sim/src/model.rs"), ("tests/mutants/", "server/core/src/")];
     let generated = ["bytes", "prost", "tonic", "tonic-prost"];
+    let on_linux = r#"[target.'cfg(target_os = "linux")'.dependencies]"#;
     let (sources, mut listed) = (sources(), Vec::new());
     for (folder, text) in crates(&sources).into_iter().filter(|(folder, _)| *folder != "tests/features/") {
         let mut places = Vec::from(["src/", "tests/", "examples/", "build.rs"].map(|place| format!("{folder}{place}")));
         places.extend(included.iter().filter(|(by, _)| *by == folder).map(|(_, place)| place.to_string()));
-        for heading in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]"] {
+        for heading in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]", on_linux] {
             for name in dependencies(&text, heading) {
                 let word = name.replace('-', "_");
                 let own = sources.iter().filter(|(file, _)| places.iter().any(|place| file.starts_with(place)));

@@ -19,6 +19,7 @@ pub static PROTOCOL_ERRORS: LazyLock<IntCounterVec> = LazyLock::new(|| {
 
 /// `process_*` and `os_fd_*`, read from /proc at every scrape. A metric that cannot be read keeps its last value.
 #[derive(Debug)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "most of the values come from /proc"))]
 pub(super) struct Process {
     resident: Gauge,
     virtual_size: Gauge,
@@ -33,9 +34,6 @@ pub(super) struct Process {
     network_sent: Counter,
     log_lines_dropped: Counter,
 }
-
-/// The kernel's unit of CPU time and start time in /proc: 100 a second on every Linux that runs Rust's std.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 impl Process {
     pub(super) fn new(registry: &Registry) -> Self {
@@ -91,19 +89,6 @@ impl Process {
     /// Updates the metrics. Returns the size of the resident memory and of its file-backed part, in bytes, if the
     /// system reports them.
     pub(super) fn refresh(&self) -> Option<(f64, f64)> {
-        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-
-        if let Some(times) = stat_times(&read("/proc/self/stat"), &read("/proc/stat")) {
-            raise_to(&self.cpu_seconds, Some(times.cpu_seconds));
-            self.start_time.set(times.start);
-        }
-
-        let status = read("/proc/self/status");
-        set(&self.resident, status_bytes(&status, "VmRSS:"));
-        set(&self.virtual_size, status_bytes(&status, "VmSize:"));
-        let limits = read("/proc/self/limits");
-        set(&self.virtual_max, limit(&limits, "Max address space"));
-
         let max_fds = open_files_limit();
         set(&self.max_fds, max_fds);
         set(&self.fd_limit, max_fds);
@@ -112,12 +97,36 @@ impl Process {
         set(&self.open_fds, open);
         set(&self.fd_used, open);
 
-        let network = read("/proc/self/net/netstat");
+        raise_to(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
+        self.refresh_from_proc()
+    }
+
+    #[cfg(target_os = "linux")]
+    fn refresh_from_proc(&self) -> Option<(f64, f64)> {
+        // Go's collector shows the largest number for "unlimited".
+        self.virtual_max.set(getrlimit(Resource::As).current.unwrap_or(u64::MAX) as f64);
+
+        let network = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
         raise_to(&self.network_received, ip_bytes(&network, "InOctets"));
         raise_to(&self.network_sent, ip_bytes(&network, "OutOctets"));
 
-        raise_to(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
-        status_bytes(&status, "VmRSS:").zip(status_bytes(&status, "RssFile:"))
+        let process = procfs::process::Process::myself().ok()?;
+        if let Ok(stat) = process.stat() {
+            let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
+            raise_to(&self.cpu_seconds, Some(seconds(stat.utime + stat.stime)));
+            set(&self.start_time, procfs::boot_time_secs().ok().map(|boot| boot as f64 + seconds(stat.starttime)));
+        }
+
+        let memory = process.statm().ok()?;
+        let bytes = |pages: u64| (pages * procfs::page_size()) as f64;
+        self.resident.set(bytes(memory.resident));
+        self.virtual_size.set(bytes(memory.size));
+        Some((bytes(memory.resident), bytes(memory.shared)))
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn refresh_from_proc(&self) -> Option<(f64, f64)> {
+        None
     }
 }
 
@@ -140,7 +149,8 @@ fn raise_to(counter: &Counter, total: Option<f64>) {
 }
 
 /// Reads a counter of the group `IpExt` from the text of `/proc/self/net/netstat`. The group has two lines: first the
-/// names, then the values.
+/// names, then the values. `procfs` does not read this file.
+#[cfg(target_os = "linux")]
 fn ip_bytes(netstat: &str, name: &str) -> Option<f64> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let names = lines.next()?;
@@ -150,56 +160,13 @@ fn ip_bytes(netstat: &str, name: &str) -> Option<f64> {
     numbers.split_whitespace().nth(column)?.parse().ok()
 }
 
-struct Times {
-    cpu_seconds: f64,
-    /// The start of the process, in seconds of Unix time.
-    start: f64,
-}
-
-/// Reads the process's times from the texts of `/proc/self/stat` and `/proc/stat`.
-fn stat_times(own: &str, machine: &str) -> Option<Times> {
-    // The command's name is in parentheses and may itself hold spaces and parentheses.
-    let after_name = &own[own.rfind(')')? + 1..];
-    let field = |position: usize| after_name.split_whitespace().nth(position)?.parse::<f64>().ok();
-    let user_ticks = field(11)?;
-    let system_ticks = field(12)?;
-    let start_ticks_after_boot = field(19)?;
-
-    let boot_seconds: f64 = machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    Some(Times {
-        cpu_seconds: (user_ticks + system_ticks) / TICKS_PER_SECOND,
-        start: boot_seconds + start_ticks_after_boot / TICKS_PER_SECOND,
-    })
-}
-
-/// Reads a size in kB from the text of `/proc/self/status`, and converts it to bytes.
-fn status_bytes(status: &str, name: &str) -> Option<f64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    Some(line.trim().strip_suffix("kB")?.trim().parse::<f64>().ok()? * 1024.0)
-}
-
-/// Reads a soft limit from the text of `/proc/self/limits`.
-fn limit(limits: &str, name: &str) -> Option<f64> {
-    let soft = limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?;
-    // Go's collector shows the largest number for `unlimited`.
-    if soft == "unlimited" { Some(u64::MAX as f64) } else { soft.parse().ok() }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_files_are_read() {
-        let own = "7 (a (b) c) S 1 7 7 0 -1 0 0 0 0 0 250 50 0 0 20 0 4 0 1000 0 0 0";
-        let times = stat_times(own, "cpu 1\nbtime 5000\n").unwrap();
-        assert_eq!((times.cpu_seconds, times.start), (3.0, 5010.0));
-        assert!(stat_times("", "").is_none());
-        assert_eq!(status_bytes("VmSize:\t 8 kB\nVmRSS:\t 4 kB\n", "VmRSS:"), Some(4096.0));
-        let limits = "Max open files            1024                 4096                 files\n\
-                      Max address space         unlimited            unlimited            bytes\n";
-        assert_eq!(limit(limits, "Max open files"), Some(1024.0));
-        assert_eq!(limit(limits, "Max address space"), Some(u64::MAX as f64));
+    #[cfg(target_os = "linux")]
+    fn the_network_counters_are_read() {
         let netstat = "TcpExt: InOctets A\nTcpExt: 1 2\nIpExt: InNoRoutes InOctets OutOctets\nIpExt: 0 700 800\n";
         assert_eq!((ip_bytes(netstat, "InOctets"), ip_bytes(netstat, "OutOctets")), (Some(700.0), Some(800.0)));
         assert_eq!(ip_bytes("IpExt: A\n", "A"), None);
