@@ -1,5 +1,5 @@
 //! Parsers for command lines and configuration files, shared by all programs: Go's values, lists, file encodings and
-//! YAML.
+//! YAML. Also aligns the tables that the programs print.
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -10,6 +10,7 @@ pub mod moment;
 pub mod number;
 pub mod quote;
 pub mod size;
+pub mod table;
 pub mod yaml;
 
 /// The items of a comma-separated list, without the whitespace and double quotes around them, and without empty ones.

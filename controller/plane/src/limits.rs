@@ -248,5 +248,5 @@ pub(crate) const DURABLE_STORE_POLL: Duration = Duration::from_secs(1);
 /// How long a start on a real store waits for the simulated nodes.
 pub(crate) const DURABLE_NODES_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The maximum width of the reason column of `mechi-control failing`. A longer reason misaligns only its own row.
+/// The maximum width of the reason column of `mechi-control failing`. A longer reason does not widen the column.
 pub(crate) const REASON_COLUMNS_MAX: usize = 80;

@@ -67,18 +67,7 @@ pub(super) fn forks(backups: &[Backup]) -> String {
 fn table(backups: &[Backup]) -> String {
     let mut rows: Vec<Row> = vec![COLUMNS.map(String::from)];
     rows.extend(backups.iter().map(row));
-
-    let mut text = String::new();
-    for cells in &rows {
-        let mut line = String::new();
-        for (column, cell) in cells.iter().enumerate() {
-            let width = rows.iter().map(|cells| cells[column].len()).max().unwrap_or(0);
-            line += &format!("{cell:width$}  ");
-        }
-        text += line.trim_end();
-        text.push('\n');
-    }
-    text
+    mechi_text::table::text(rows)
 }
 
 fn row(backup: &Backup) -> Row {

@@ -197,15 +197,7 @@ impl Report {
     }
 
     fn table(&self) -> String {
-        let name_width = self.settings.iter().map(|setting| setting.name.chars().count()).max().unwrap_or(0);
-        let source_width = self.settings.iter().map(|setting| setting.source.chars().count()).max().unwrap_or(0);
-
-        let mut text = String::new();
-        for Setting { name, value, source, .. } in &self.settings {
-            text += format!("{name:name_width$}  {source:source_width$}  {value}").trim_end();
-            text.push('\n');
-        }
-        text
+        mechi_text::table::text(self.settings.iter().map(|setting| [setting.name, &setting.source, &setting.value]))
     }
 
     fn json(&self) -> Value {

@@ -82,6 +82,15 @@ impl Row {
         Self { cells: ["NAMESPACE", "OBJECT", "FOR", "REASON", "NEXT STEP"].map(str::to_owned), log: Vec::new() }
     }
 
+    /// The cells to align. A long reason shares the last cell with the next step, so that it widens no other row.
+    fn columns(&self) -> Vec<String> {
+        let [front @ .., reason, next] = &self.cells;
+        if reason.chars().count() <= REASON_COLUMNS_MAX {
+            return self.cells.to_vec();
+        }
+        [&front[..], &[format!("{reason}  {next}")]].concat()
+    }
+
     fn from_object(object: &Value) -> Self {
         let namespace = match object.text("namespace") {
             "" => "-",
@@ -103,23 +112,14 @@ fn table(objects: &[Value]) -> String {
     let mut rows = vec![Row::header()];
     rows.extend(objects.iter().map(Row::from_object));
 
-    // One long reason must not widen all rows. The last column needs no padding.
-    let width = |column: usize| rows.iter().map(|row| row.cells[column].chars().count()).max().unwrap_or(0);
-    let widths = [width(0), width(1), width(2), width(3).min(REASON_COLUMNS_MAX), 0];
-
-    let mut lines = Vec::new();
-    for row in &rows {
-        let cells: Vec<String> = row.cells.iter().zip(widths).map(|(cell, width)| padded(cell, width)).collect();
-        lines.push(cells.join("   "));
-        lines.extend(row.log.iter().map(|line| format!("    | {line}")));
+    let mut text = String::new();
+    for (row, line) in rows.iter().zip(mechi_text::table::lines(rows.iter().map(Row::columns))) {
+        text += &format!("{line}\n");
+        for log_line in &row.log {
+            text += &format!("    | {log_line}\n");
+        }
     }
-    lines.join("\n") + "\n"
-}
-
-/// Pads a cell with spaces. We avoid `format!`, which panics on a very large width: the width depends on the server's
-/// response.
-fn padded(cell: &str, width: usize) -> String {
-    cell.to_owned() + &" ".repeat(width.saturating_sub(cell.chars().count()))
+    text
 }
 
 /// Replaces control characters, so that a controller's message or a pod's log cannot inject terminal escape sequences.

@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
@@ -330,14 +330,11 @@ fn backoff(failures: u32) -> Duration {
 
 /// What is printed once the cluster serves.
 fn table(members: &[Member]) -> String {
-    let row = |name: &str, endpoint: &str, data: &Path, log: &Path| {
-        format!("{name:<8}{endpoint:<23} {:<31} {}\n", data.display(), log.display())
-    };
-
-    let mut text = row("member", "clients", Path::new("data"), Path::new("log"));
-    for member in members {
-        text += &row(&member.name, &member.endpoint, &member.data_dir, &member.log);
+    let mut rows = vec![["member", "clients", "data", "log"].map(str::to_owned)];
+    for Member { name, endpoint, data_dir, log, .. } in members {
+        rows.push([name.clone(), endpoint.clone(), data_dir.display().to_string(), log.display().to_string()]);
     }
+    let text = mechi_text::table::text(rows);
 
     let endpoints: Vec<&str> = members.iter().map(|member| member.endpoint.as_str()).collect();
     format!("{text}\nexport ETCDCTL_ENDPOINTS={}\n\nCtrl-C stops all members.\n", endpoints.join(","))

@@ -46,38 +46,19 @@ fn pair(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
 
 /// A table without borders, aligned to the left.
 fn columns(table: &Table) -> String {
-    let mut widths: Vec<usize> = table.titles.iter().map(|title| title.len()).collect();
-    for row in &table.rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.chars().count().max(*width);
-        }
-    }
-
-    let titles: Vec<String> = table.titles.iter().map(|title| title.to_uppercase()).collect();
-    let mut out = line(&titles, &widths, |_| Some(DIM));
+    let mut rows: Vec<Vec<String>> = vec![table.titles.iter().map(|title| paint(DIM, &title.to_uppercase())).collect()];
 
     let health_column = table.titles.iter().position(|&title| title == "health");
     for row in &table.rows {
         let is_unhealthy = health_column.is_some_and(|column| row[column] == "false");
-        out.push_str(&line(row, &widths, |cell| match cell {
-            _ if is_unhealthy => Some(RED),
-            "true" | "started" => Some(GREEN),
-            "unstarted" => Some(RED),
-            _ => None,
-        }));
+        let painted = |cell: &String| match cell.as_str() {
+            "" => String::new(),
+            _ if is_unhealthy => paint(RED, cell),
+            "true" | "started" => paint(GREEN, cell),
+            "unstarted" => paint(RED, cell),
+            _ => cell.clone(),
+        };
+        rows.push(row.iter().map(painted).collect());
     }
-    out
-}
-
-/// Pads each cell to its column's width, and paints it in the style that `style_of` gives it.
-fn line(cells: &[String], widths: &[usize], style_of: impl Fn(&str) -> Option<&'static str>) -> String {
-    let mut painted = Vec::new();
-    for (cell, &width) in cells.iter().zip(widths) {
-        let padded = format!("{cell:width$}");
-        painted.push(match style_of(cell) {
-            Some(style) => paint(style, &padded),
-            None => padded,
-        });
-    }
-    painted.join("  ").trim_end().to_owned() + "\n"
+    mechi_text::table::text(rows)
 }

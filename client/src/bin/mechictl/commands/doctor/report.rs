@@ -72,13 +72,7 @@ fn member_table(survey: &Survey, members: &[Row<'_>]) -> Vec<String> {
             cell(&|visit| visit.quota_bytes().map(bytes)),
         ]);
     }
-
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let line = |row: &[String; 7]| {
-        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}", width(column)));
-        Vec::from_iter(cells).join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect()
+    mechi_text::table::lines(rows)
 }
 
 pub(super) fn json(findings: &[Finding], survey: &Survey) -> Value {

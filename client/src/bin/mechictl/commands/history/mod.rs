@@ -259,16 +259,7 @@ fn table_line(revision: i64, wall_ms: i64, author: &str, what: String) -> [Strin
 
 fn print_table(lines: impl Iterator<Item = [String; 4]>) {
     let titles = ["REVISION", "TIME", "AUTHOR", "CHANGE"].map(str::to_owned);
-    let lines: Vec<_> = std::iter::once(titles).chain(lines).collect();
-
-    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
-    let revision_width = width(0);
-    let time_width = width(1);
-    let author_width = width(2);
-
-    for [revision, time, author, what] in &lines {
-        out(format!("{revision:revision_width$}  {time:time_width$}  {author:author_width$}  {what}\n"));
-    }
+    out(mechi_text::table::text(std::iter::once(titles).chain(lines)));
 }
 
 fn change_json(change: &Change) -> String {

@@ -185,24 +185,21 @@ fn totals(load: &Value) -> String {
 
 /// A list of clients, connections or prefixes. After the figures, each line has a name and its most used prefix.
 fn requests_section(list: &Value, columns: &[Measure], name_title: &str, prefix_title: &str) -> Section {
-    let rows = rows(list);
-    let width = rows.iter().map(|row| field(row, "name").chars().count()).fold(name_title.len(), usize::max);
-    let line = |cells: Vec<String>, name: &str, prefix: &str| {
-        let mut figures = String::new();
-        for cell in cells {
-            figures.push_str(&format!("{cell:>8} "));
-        }
-        format!("{figures} {name:width$}  {prefix}").trim_end().to_owned()
+    // The figures are aligned to the right, so they share a cell with the name.
+    let cells = |figures: Vec<String>, name: &str, prefix: &str| {
+        let figures: String = figures.iter().map(|figure| format!("{figure:>8} ")).collect();
+        [format!("{figures} {name}"), prefix.to_owned()]
     };
 
-    let mut lines = Vec::new();
-    for row in rows {
-        let cells = columns.iter().map(|measure| figure(row, *measure)).collect();
-        lines.push(line(cells, field(row, "name"), field(row, "prefix")));
+    let titles = columns.iter().map(|measure| column_title(*measure).to_owned()).collect();
+    let mut table = vec![cells(titles, name_title, prefix_title)];
+    for row in rows(list) {
+        let figures = columns.iter().map(|measure| figure(row, *measure)).collect();
+        table.push(cells(figures, field(row, "name"), field(row, "prefix")));
     }
 
-    let titles = columns.iter().map(|measure| column_title(*measure).to_owned()).collect();
-    Section { title: line(titles, name_title, prefix_title), lines }
+    let mut lines = mechi_text::table::lines(table);
+    Section { title: lines.remove(0), lines }
 }
 
 fn column_title(measure: Measure) -> &'static str {

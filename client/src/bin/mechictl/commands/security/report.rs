@@ -48,10 +48,7 @@ fn name(verdict: Verdict) -> &'static str {
 
 /// A line for each finding.
 pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
-    let target_width = findings.iter().map(|finding| finding.target.chars().count()).max().unwrap_or(0);
-    let check_width = findings.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
-
-    let mut text = String::new();
+    let mut rows = Vec::new();
     for Finding { target, check, verdict, reason, fix } in findings {
         let style = match verdict {
             Verdict::Pass => GREEN,
@@ -62,10 +59,9 @@ pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
         let fix = if fix.is_empty() { String::new() } else { format!(". Fix: {fix}") };
 
         // Names and errors come from servers, so they are escaped.
-        let details = one_line(&format!("{target:target_width$}  {check:check_width$}  {reason}{fix}"));
-        text.push_str(&format!("{verdict}  {details}\n"));
+        rows.push([verdict, one_line(target), (*check).to_owned(), one_line(&format!("{reason}{fix}"))]);
     }
-    text
+    mechi_text::table::text(rows)
 }
 
 /// The findings as one array.
