@@ -10,6 +10,7 @@ pub mod moment;
 pub mod number;
 pub mod quote;
 pub mod size;
+pub mod span;
 pub mod table;
 pub mod yaml;
 

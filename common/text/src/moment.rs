@@ -1,6 +1,6 @@
 //! Parses a point in a store's history, given as a revision, a timestamp or a relative time such as `90m ago`.
 
-use super::duration;
+use super::span;
 
 /// A moment in the history of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +28,8 @@ pub fn parse(text: &str, now_ms: i64) -> Result<Moment, String> {
     }
 
     let duration = text.strip_suffix("ago").or_else(|| text.strip_prefix('-')).unwrap_or(text).trim_end();
-    if let Some(nanos @ 1..) = parse_duration_with_days(duration) {
-        return Ok(Moment::Time(now_ms - nanos / 1_000_000));
+    if let Some(ago) = span::parse(duration).filter(|ago| !ago.is_zero()) {
+        return Ok(Moment::Time(now_ms - ago.as_millis() as i64));
     }
 
     if text.parse::<jiff::civil::DateTime>().is_ok() {
@@ -46,16 +46,6 @@ pub fn time(ms: i64) -> String {
         Ok(time) => format!("{time:.3}"),
         Err(_) => format!("{ms}ms after 1970"),
     }
-}
-
-/// Parses a Go duration into nanoseconds. Unlike in Go, it may start with a number of days, as in `2d12h`.
-fn parse_duration_with_days(text: &str) -> Option<i64> {
-    const DAY_NANOS: i64 = 86_400_000_000_000;
-
-    let Some((days, rest)) = text.split_once('d') else { return duration::parse(text).ok() };
-    let days: u32 = days.parse().ok()?;
-    let rest_nanos = if rest.is_empty() { 0 } else { duration::parse(rest).ok()? };
-    i64::from(days).checked_mul(DAY_NANOS)?.checked_add(rest_nanos)
 }
 
 #[cfg(test)]

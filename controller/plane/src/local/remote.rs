@@ -127,15 +127,10 @@ fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Parses a duration such as `90s`, `5m` or `2h` into seconds.
+/// Parses a duration such as `90s` or `1h30m` into whole seconds.
 pub fn seconds(text: &str) -> Result<u64, String> {
-    for (unit, unit_seconds) in [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)] {
-        if let Some(number) = text.strip_suffix(unit)
-            && let Ok(count) = number.parse::<u64>()
-            && let Some(seconds) = count.checked_mul(unit_seconds)
-        {
-            return Ok(seconds);
-        }
-    }
-    Err("expected a whole number with s, m, h or d".to_owned())
+    let duration = mechi_text::span::parse(text).filter(|duration| duration.subsec_nanos() == 0);
+    duration
+        .map(|duration| duration.as_secs())
+        .ok_or_else(|| "expected whole seconds, such as 90s, 1h30m or 7d".to_owned())
 }

@@ -169,17 +169,10 @@ fn parse_fault(text: &str) -> Option<Fault> {
     Some(Fault { after_ms: parse_ms(delay)?, percent })
 }
 
-/// Reads `250ms`, `3s` or `2m`.
+/// Reads a delay such as `250ms`, `3s` or `1m30s`.
 fn parse_ms(text: &str) -> Option<u64> {
-    let unit_start = text.find(|letter: char| !letter.is_ascii_digit())?;
-    let (number, unit) = text.split_at(unit_start);
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit_ms).filter(|ms| *ms <= SCRIPT_DELAY_MS_MAX)
+    let delay = mechi_text::span::parse(text)?;
+    u64::try_from(delay.as_millis()).ok().filter(|ms| *ms <= SCRIPT_DELAY_MS_MAX)
 }
 
 impl fmt::Display for Fault {
@@ -245,7 +238,7 @@ mod tests {
         assert_eq!(script.amended("ready=never").map(|script| (script.start_ms, script.ready_ms)), Ok((0, None)));
         assert_eq!("".parse(), Ok(Script::default()));
         for text in
-            ["start", "start=1", "start=1h", "ready=soon", "fail=1s@101%", "fail=1s@x", "stop=99999999999m", "x=1s"]
+            ["start", "start=1", "start=25h", "ready=soon", "fail=1s@101%", "fail=1s@x", "stop=99999999999m", "x=1s"]
         {
             assert!(text.parse::<Script>().is_err(), "{text}");
         }

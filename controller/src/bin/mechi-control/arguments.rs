@@ -42,7 +42,7 @@ pub(crate) enum Command {
     Advance {
         #[command(flatten)]
         remote: Remote,
-        /// How far: 90s, 5m, 2h or 7d
+        /// How far: 90s, 5m, 1h30m or 7d
         #[arg(value_name = "DURATION", value_parser = remote::seconds)]
         seconds: u64,
     },
