@@ -11,7 +11,7 @@
 
 use super::layout::{
     CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Layout, MOUNTS, OWN_TABLE, POD_NETWORK, PRIVATE_FOLDER,
-    PROXY_HEALTH_PORT, PROXY_METRICS_PORT, RELAY_PORT, ROUTE_PROTOCOL, RUN_FOLDER, TABLES,
+    PROXY_HEALTH_PORT, PROXY_METRICS_PORT, RELAY_PORT, ROUTE_PROTOCOL, RUN_FOLDER, TABLES, parse_route_end,
 };
 use super::limits::{CGROUP_DEPTH_MAX, POLL_INTERVAL, STOP_TIMEOUT};
 use super::programs::{self, ip, nft, run};
@@ -296,7 +296,8 @@ async fn undo_links() -> Result<()> {
 /// The name of a veth that still has a route to a pod.
 async fn any_pod_link() -> Result<Option<String>> {
     for route in ip("-4 route show table all").await? {
-        let leads_to_pod = route.text("dst").parse().is_ok_and(|destination| POD_NETWORK.contains(destination));
+        let leads_to_pod =
+            parse_route_end(route.text("dst")).is_some_and(|destination| POD_NETWORK.contains(&destination));
         if leads_to_pod && route.text("dev").starts_with("veth") {
             return Ok(Some(route.text("dev").to_owned()));
         }

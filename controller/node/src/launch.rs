@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::files::replace;
 use crate::host::{self, Host};
 use crate::kubeconfig::Kubeconfig;
-use crate::layout::{LOCAL_ADDRESS, Layout, Network};
+use crate::layout::{LOCAL_ADDRESS, Layout, Network, network_around};
 use crate::preflight::{self, Problems};
 use crate::serve::serve;
 use crate::{credentials, images, network, settings};
@@ -188,7 +188,7 @@ async fn check_name_is_free(api: &Client, layout: &Layout) -> Result<()> {
 async fn service_network(api: &Client) -> Result<Network> {
     let service = api.get("/api/v1/namespaces/default/services/kubernetes").await?;
     let address = service.and_then(|service| service.text("spec.clusterIP").parse().ok());
-    Ok(Network::of_service(address.context("the Service `kubernetes` has no IPv4 address")?))
+    Ok(network_around(address.context("the Service `kubernetes` has no IPv4 address")?))
 }
 
 /// Undoes any changes left by a killed node. Returns the `Host` that holds the node lock, or `None` if there was

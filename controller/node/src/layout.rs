@@ -1,14 +1,11 @@
 //! The addresses, ports and paths used by a node and by its programs: containerd, the kubelet and kube-proxy.
 
-use anyhow::{Context as _, Result};
 use mechi_model::rules::fixed::RELAY;
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::str::FromStr;
 
 /// The addresses of all pods. The API gives each real node a /24 of them.
-pub(super) const POD_NETWORK: Network = Network::around(LOCAL_ADDRESS, 16);
+pub(super) const POD_NETWORK: Network = network_around(LOCAL_ADDRESS);
 
 /// The address at which a node serves DNS and forwards connections to the API. All nodes use the same address, and a
 /// pod always reaches its own node there.
@@ -73,58 +70,27 @@ pub(super) struct Layout {
 }
 
 /// An IPv4 network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network {
-    first: Ipv4Addr,
-    bits: u32,
+pub type Network = ipnet::Ipv4Net;
+
+/// Returns the /16 that contains `address`. The pod network and the Service network always have that size.
+pub const fn network_around(address: Ipv4Addr) -> Network {
+    let [first, second, ..] = address.octets();
+    Network::new_assert(Ipv4Addr::new(first, second, 0, 0), 16)
 }
 
-impl Network {
-    /// Returns the network with a prefix length of `bits` that contains `address`.
-    const fn around(address: Ipv4Addr, bits: u32) -> Self {
-        Self { first: Ipv4Addr::from_bits(address.to_bits() & u32::MAX.unbounded_shl(32 - bits)), bits }
-    }
-
-    /// Returns the Service network, which is always a /16, given the address of any Service.
-    pub fn of_service(address: Ipv4Addr) -> Self {
-        Self::around(address, 16)
-    }
-
-    /// Parses the value of `--service-network`.
-    pub fn parse_for_services(text: &str) -> Result<Self, String> {
-        if let Ok(network) = text.parse::<Self>() {
-            // Parsing clears the host bits, so a round trip detects input such as `10.96.0.1/16`.
-            let is_exact = network.to_string() == text;
-            if is_exact && network.bits == 16 && network.first.is_private() && network != POD_NETWORK {
-                return Ok(network);
-            }
+/// Parses the value of `--service-network`.
+pub fn parse_service_network(text: &str) -> Result<Network, String> {
+    // The round trip refuses another prefix length, and host bits as in `10.96.0.1/16`.
+    let network = text.parse().map(|given: Network| network_around(given.addr()));
+    match network {
+        Ok(network) if network.to_string() == text && network.addr().is_private() && network != POD_NETWORK => {
+            Ok(network)
         }
-        Err(format!("it must be a private /16 such as 10.96.0.0/16, and not {POD_NETWORK}"))
-    }
-
-    pub(super) fn contains_address(self, address: Ipv4Addr) -> bool {
-        Self::around(address, self.bits) == self
-    }
-
-    pub(super) fn contains(self, other: Self) -> bool {
-        other.bits >= self.bits && self.contains_address(other.first)
+        _ => Err(format!("it must be a private /16 such as 10.96.0.0/16, and not {POD_NETWORK}")),
     }
 }
 
-impl FromStr for Network {
-    type Err = anyhow::Error;
-
-    /// Parses CIDR notation. A plain address is read as a /32.
-    fn from_str(text: &str) -> Result<Self> {
-        let (address, bits) = text.split_once('/').unwrap_or((text, "32"));
-        let address = address.parse()?;
-        let bits = bits.parse().ok().filter(|bits| *bits <= 32).context("no prefix length")?;
-        Ok(Self::around(address, bits))
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first, self.bits)
-    }
+/// Parses a destination or a gateway in the output of `ip route`, which writes a /32 as a plain address.
+pub(super) fn parse_route_end(text: &str) -> Option<Network> {
+    text.parse().or_else(|_| text.parse::<Ipv4Addr>().map(Network::from)).ok()
 }

@@ -38,7 +38,7 @@ mod launch;
 pub use client::Client;
 pub use kubeconfig::Kubeconfig;
 pub use launch::Node;
-pub use layout::Network;
+pub use layout::{Network, network_around, parse_service_network};
 
 use anyhow::{Result, bail, ensure};
 use host::Host;

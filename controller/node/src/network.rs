@@ -4,7 +4,7 @@
 //! and goes through kube-proxy's rules.
 
 use super::client::Client;
-use super::layout::{Layout, Network, OWN_TABLE, POD_NETWORK, ROUTE_PROTOCOL, RUNTIME_FOLDER};
+use super::layout::{Layout, Network, OWN_TABLE, POD_NETWORK, ROUTE_PROTOCOL, RUNTIME_FOLDER, parse_route_end};
 use super::limits::{NETWORK_RESYNC_INTERVAL, RELAYED_MAX, RETRY_PAUSE};
 use super::mirror::{Mirror, Objects};
 use super::programs::{ip, nft, run};
@@ -64,8 +64,8 @@ async fn reconcile<T: PartialEq, F: Future<Output = Result<()>>>(
 /// Returns a node's `podCIDR` if it is a proper subnet of the pod network. Any other value is ignored, so that a Node
 /// object cannot redirect the machine's other traffic.
 fn pod_network(node: &Value) -> Option<Network> {
-    let network = node.text("spec.podCIDR").parse().ok()?;
-    let is_part = POD_NETWORK.contains(network) && network != POD_NETWORK;
+    let network = node.text("spec.podCIDR").parse::<Network>().ok()?.trunc();
+    let is_part = POD_NETWORK.contains(&network) && network != POD_NETWORK;
     is_part.then_some(network)
 }
 
@@ -124,7 +124,8 @@ async fn set_routes(wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
     let mut missing = wanted;
     for route in ip(&format!("-4 route show proto {ROUTE_PROTOCOL}")).await? {
         // Skip routes without a gateway. They carry our protocol tag too, but the module `host` manages them.
-        let (Ok(network), Ok(gateway)) = (route.text("dst").parse(), route.text("gateway").parse()) else { continue };
+        let Ok(gateway) = route.text("gateway").parse() else { continue };
+        let Some(network) = parse_route_end(route.text("dst")) else { continue };
         if missing.get(&network) == Some(&gateway) {
             missing.remove(&network);
         } else {
@@ -135,7 +136,7 @@ async fn set_routes(wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
     // One node that cannot be reached does not keep the others from getting their routes.
     let mut failures = Vec::new();
     for (network, gateway) in missing {
-        if POD_NETWORK.contains_address(gateway) {
+        if POD_NETWORK.contains(&gateway) {
             failures.push(format!("{network}: its node has only a local address, and needs --node-ip"));
         } else if let Err(error) = run(&format!("ip route add {network} via {gateway} proto {ROUTE_PROTOCOL}")).await {
             failures.push(format!("{error:#}"));

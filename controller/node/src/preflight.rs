@@ -5,7 +5,7 @@ use super::host::{self, CGROUPS, FORWARDING};
 use super::init::UNSHARE;
 use super::layout::{
     CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Network, POD_NETWORK, PROXY_HEALTH_PORT, PROXY_METRICS_PORT,
-    RELAY_PORT, ROUTE_PROTOCOL, TABLES,
+    RELAY_PORT, ROUTE_PROTOCOL, TABLES, parse_route_end,
 };
 use super::programs::{self, find, ip, run};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -270,7 +270,7 @@ async fn links_and_routes_are_free() -> Result<()> {
 async fn network_is_free(network: Network, advice: &str) -> Result<()> {
     for route in ip("-4 route show table all").await? {
         for used in [route.text("dst"), route.text("gateway")] {
-            if used.parse().is_ok_and(|used| network.contains(used)) {
+            if parse_route_end(used).is_some_and(|used| network.contains(&used)) {
                 bail!("this machine uses {used}, which is in the cluster's network {network}: {advice}");
             }
         }

@@ -156,7 +156,7 @@ fn decimal(text: &str) -> Option<u8> {
 
 fn is_cidr(text: &str) -> bool {
     let parsed = text.split_once('/').and_then(|(address, bits)| parse_padded_ip(address).zip(decimal(bits)));
-    parsed.is_some_and(|(address, bits)| bits <= if address.is_ipv4() { 32 } else { 128 })
+    parsed.is_some_and(|(address, bits)| ipnet::IpNet::new(address, bits).is_ok())
 }
 
 fn is_mac(text: &str) -> bool {

@@ -4,6 +4,7 @@
 use crate::ApiServer;
 use crate::call::Call;
 use crate::storage::LATEST;
+use ipnet::Ipv4Net;
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
 use mechi_model::rules::fixed::POD_NETWORK;
@@ -11,7 +12,6 @@ use mechi_model::rules::resources;
 use mechi_model::rules::status::{Result, Status};
 use mechi_model::rules::write::unchanged;
 use serde_json::Value;
-use std::net::Ipv4Addr;
 
 /// The namespace of the Leases that kubelets renew.
 pub(crate) const LEASES: &str = "kube-node-lease";
@@ -21,10 +21,7 @@ pub(crate) const LEASES: &str = "kube-node-lease";
 const ALLOCATION: &str = "/mechi-control/_coord/pod-networks";
 
 /// The prefix length of a node's network.
-const NODE_PREFIX_BITS: u32 = 24;
-
-/// The number of addresses in a node's network.
-const NODE_ADDRESSES: u32 = 1 << (32 - NODE_PREFIX_BITS);
+const NODE_PREFIX_BITS: u8 = 24;
 
 /// Whether a node is simulated. Such a node runs no containers, and nothing listens at its or its pods' addresses.
 pub(crate) fn is_simulated(node: &Value) -> bool {
@@ -100,19 +97,10 @@ impl ApiServer {
 
 /// Returns the lowest subnet of [`POD_NETWORK`] that overlaps no node's network. The first subnet is never assigned.
 fn lowest_free_network(nodes: &[Value]) -> Option<String> {
-    let taken: Vec<_> = nodes.iter().flat_map(|node| node.texts("spec.podCIDRs")).filter_map(span).collect();
-    let is_free = |start: &u32| taken.iter().all(|(first, last)| last < start || start + NODE_ADDRESSES <= *first);
+    let texts = nodes.iter().flat_map(|node| node.texts("spec.podCIDRs"));
+    let taken: Vec<Ipv4Net> = texts.filter_map(|text| text.parse().ok()).collect();
+    let is_free = |subnet: &Ipv4Net| !taken.iter().any(|other| other.contains(subnet) || subnet.contains(other));
 
-    let (first, last) = span(POD_NETWORK).expect("the constant is a network");
-    let start = (first..=last).step_by(NODE_ADDRESSES as usize).skip(1).find(is_free)?;
-    Some(format!("{}/{NODE_PREFIX_BITS}", Ipv4Addr::from_bits(start)))
-}
-
-/// Returns the first and the last address of an IPv4 network.
-pub(crate) fn span(network: &str) -> Option<(u32, u32)> {
-    let (address, prefix_length) = network.split_once('/')?;
-    let address = address.parse::<Ipv4Addr>().ok()?.to_bits();
-
-    let host_mask = u32::MAX.checked_shr(prefix_length.parse().ok()?).unwrap_or(0);
-    Some((address & !host_mask, address | host_mask))
+    let all: Ipv4Net = POD_NETWORK.parse().expect("the constant is a network");
+    all.subnets(NODE_PREFIX_BITS).ok()?.skip(1).find(is_free).map(|subnet| subnet.to_string())
 }

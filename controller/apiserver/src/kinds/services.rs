@@ -6,6 +6,7 @@
 use crate::ApiServer;
 use crate::call::Call;
 use crate::storage::LATEST;
+use ipnet::Ipv4Net;
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
 use mechi_model::rules::FieldError;
@@ -26,12 +27,8 @@ pub(crate) type Addresses = RangeInclusive<u32>;
 
 /// Returns the usable addresses of a network such as `10.0.0.0/24`: all but its first and its last.
 pub(crate) fn addresses(network: &str) -> Option<Addresses> {
-    let (address, prefix_length) = network.split_once('/')?;
-    let prefix_length = prefix_length.parse::<u32>().ok().filter(|length| (8..=30).contains(length))?;
-
-    let size = 1_u32 << (32 - prefix_length);
-    let first = address.parse::<Ipv4Addr>().ok()?.to_bits() & !(size - 1);
-    Some(first + 1..=first + (size - 2))
+    let network = network.parse::<Ipv4Net>().ok().filter(|network| (8..=30).contains(&network.prefix_len()))?;
+    Some(network.network().to_bits() + 1..=network.broadcast().to_bits() - 1)
 }
 
 type FieldResult<T = ()> = std::result::Result<T, FieldError>;

@@ -6,7 +6,7 @@
 
 use super::{Answer, PORT, exchange, streamed, tunnel, unavailable};
 use crate::call::Call;
-use crate::kinds::nodes::{is_simulated, span};
+use crate::kinds::nodes::is_simulated;
 use crate::limits::{KUBELET_CONNECT_MAX, PROXY_ENDPOINTS_MAX};
 use crate::route::header;
 use crate::{ApiServer, https};
@@ -15,6 +15,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
+use ipnet::IpNet;
 use mechi_model::json::{Json, shown};
 use mechi_model::rules::resources;
 use mechi_model::rules::status::{Result, Status};
@@ -174,10 +175,7 @@ fn default_port(pod: &Value, scheme: &str) -> String {
 }
 
 fn is_in_network(ip: IpAddr, network: &str) -> bool {
-    match (ip, span(network)) {
-        (IpAddr::V4(ip), Some((first, last))) => (first..=last).contains(&ip.to_bits()),
-        _ => false,
-    }
+    ip.is_ipv4() && network.parse::<IpNet>().is_ok_and(|network| network.contains(&ip))
 }
 
 /// Whether an address is neither loopback, link-local, unspecified nor multicast. A kubelet reports its own address,

@@ -159,8 +159,7 @@ impl Resolver {
     fn is_authoritative_for(&self, name: &Name<'_>) -> bool {
         let name = name.to_string().to_ascii_lowercase();
         let is_in_domain = name == DOMAIN || name.ends_with(&format!(".{DOMAIN}"));
-        let is_own_address =
-            |address| POD_NETWORK.contains_address(address) || self.service_network.contains_address(address);
+        let is_own_address = |address| POD_NETWORK.contains(&address) || self.service_network.contains(&address);
         is_in_domain || zone::address_of_reverse_name(&name).is_some_and(is_own_address)
     }
 

@@ -18,7 +18,7 @@ use mechi_model::cache::ReflectorCache;
 use mechi_model::json::Json;
 use mechi_model::keys::{self, Kind, ObjectKey};
 use mechi_model::kv::{Batch, Error, Etcd, KeyValue, Kv, Outcome, Page, Range, Revision, WatchEvent};
-use mechi_node::Network;
+use mechi_node::{Network, network_around};
 use mechi_reconcile::controllers::Now;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +111,7 @@ async fn read(kv: &Etcd, key: &str) -> Result<Page, Error> {
 async fn service_network(kv: &Etcd, given: Option<Network>) -> Result<Option<Network>> {
     let page = read(kv, &format!("{}services/default/kubernetes", keys::ROOT)).await.context("read the Services")?;
     let service = page.items.first().and_then(|item| serde_json::from_slice::<serde_json::Value>(&item.value).ok());
-    let stored = service.and_then(|service| service.text("spec.clusterIP").parse().ok()).map(Network::of_service);
+    let stored = service.and_then(|service| service.text("spec.clusterIP").parse().ok()).map(network_around);
 
     if let Some((stored, given)) = stored.zip(given) {
         ensure!(

@@ -42,7 +42,7 @@ pub(crate) struct Addresses {
     #[arg(conflicts_with_all = ["tls_cert", "tls_key", "client_ca"])]
     pub(super) advertise_address: Option<IpAddr>,
     /// The /16 of a new cluster's Services. Real nodes must not use it for anything else [default: 10.0.0.0/16]
-    #[arg(long, value_name = "NETWORK", value_parser = Network::parse_for_services)]
+    #[arg(long, value_name = "NETWORK", value_parser = mechi_node::parse_service_network)]
     pub(super) service_network: Option<Network>,
 }
 

@@ -4,16 +4,17 @@
 //! Each function that dispatches on a name returns `None` if it does not know that name with those arguments.
 
 use super::Result;
-use super::value::{Cidr, Extension, Key, Value};
+use super::value::{Extension, Key, Value};
 use crate::custom::budget::Budget;
 use crate::custom::formats;
 use crate::custom::url::Url;
+use ipnet::IpNet;
 use mechi_model::rules::names;
 use mechi_model::types::quantity::Quantity;
 use semver::{BuildMetadata, Version};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 /// The names that `format.named` knows. Each is also a function, such as `format.uuid()`.
@@ -128,49 +129,31 @@ fn is_global_unicast(address: IpAddr) -> bool {
     !address.is_unspecified() && !is_local && !has_many_receivers
 }
 
-fn parse_cidr(text: &str) -> Option<Cidr> {
+/// Parses a network, whose address may have bits set after the prefix. Unlike `ipnet`, Kubernetes' CEL refuses leading
+/// zeros.
+fn parse_cidr(text: &str) -> Option<IpNet> {
     let (address, digits) = text.split_once('/')?;
-    let address = parse_ip(address)?;
-    let prefix_bits: u8 = digits.parse().ok()?;
-
-    // `parse` also accepts a sign and leading zeros.
-    let is_canonical = prefix_bits.to_string() == digits;
-    let address_bits = if address.is_ipv4() { 32 } else { 128 };
-    (is_canonical && prefix_bits <= address_bits).then_some(Cidr { address, prefix_bits })
+    let network = IpNet::new(parse_ip(address)?, digits.parse().ok()?).ok()?;
+    (network.prefix_len().to_string() == digits).then_some(network)
 }
 
-fn cidr_method(name: &str, cidr: Cidr, arguments: &[Value]) -> Result<Option<Value>> {
-    let Cidr { address, prefix_bits } = cidr;
-    let contains_ip = |other: IpAddr| masked(other, prefix_bits) == masked(address, prefix_bits);
-    let contains_cidr = |other: Cidr| prefix_bits <= other.prefix_bits && contains_ip(other.address);
-
+fn cidr_method(name: &str, cidr: IpNet, arguments: &[Value]) -> Result<Option<Value>> {
     let value = match (name, arguments) {
-        ("string", []) => format!("{address}/{prefix_bits}").into(),
-        (".ip", []) => Value::Extension(Extension::Ip(address)),
-        (".prefixLength", []) => Value::Int(prefix_bits.into()),
-        (".masked", []) => {
-            Value::Extension(Extension::Cidr(Cidr { address: masked(address, prefix_bits), prefix_bits }))
-        }
-        (".containsIP", [Value::Extension(Extension::Ip(other))]) => Value::Bool(contains_ip(*other)),
+        ("string", []) => cidr.to_string().into(),
+        (".ip", []) => Value::Extension(Extension::Ip(cidr.addr())),
+        (".prefixLength", []) => Value::Int(cidr.prefix_len().into()),
+        (".masked", []) => Value::Extension(Extension::Cidr(cidr.trunc())),
+        (".containsIP", [Value::Extension(Extension::Ip(other))]) => Value::Bool(cidr.contains(other)),
         (".containsIP", [Value::String(text)]) => {
-            Value::Bool(contains_ip(parse_ip(text).ok_or_else(|| malformed("ip"))?))
+            Value::Bool(cidr.contains(&parse_ip(text).ok_or_else(|| malformed("ip"))?))
         }
-        (".containsCIDR", [Value::Extension(Extension::Cidr(other))]) => Value::Bool(contains_cidr(*other)),
+        (".containsCIDR", [Value::Extension(Extension::Cidr(other))]) => Value::Bool(cidr.contains(other)),
         (".containsCIDR", [Value::String(text)]) => {
-            Value::Bool(contains_cidr(parse_cidr(text).ok_or_else(|| malformed("cidr"))?))
+            Value::Bool(cidr.contains(&parse_cidr(text).ok_or_else(|| malformed("cidr"))?))
         }
         _ => return Ok(None),
     };
     Ok(Some(value))
-}
-
-/// Clears the bits of an address after its prefix.
-fn masked(address: IpAddr, prefix_bits: u8) -> IpAddr {
-    let mask = !u128::MAX.checked_shr(prefix_bits.into()).unwrap_or(0);
-    match address {
-        IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() & (mask >> 96) as u32).into(),
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & mask).into(),
-    }
 }
 
 /// Parses a quantity into billionths, rounded away from zero.

@@ -15,6 +15,7 @@ use crate::limits::RULE_DEPTH_MAX;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use chrono::{DateTime, FixedOffset, NaiveTime, TimeDelta};
+use ipnet::IpNet;
 use mechi_model::rules::schema::Schema;
 use semver::Version;
 use serde_json::Value as Json;
@@ -71,7 +72,7 @@ pub(crate) enum Key {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Extension {
     Ip(IpAddr),
-    Cidr(Cidr),
+    Cidr(IpNet),
     /// An amount in billionths. Its arithmetic saturates.
     Quantity(i128),
     /// A valid URL.
@@ -80,13 +81,6 @@ pub(crate) enum Extension {
     Semver(Arc<Version>),
     /// The name of a format of strings.
     Format(&'static str),
-}
-
-/// A network. The address may have bits set after the prefix.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Cidr {
-    pub(super) address: IpAddr,
-    pub(super) prefix_bits: u8,
 }
 
 impl Extension {

@@ -5,6 +5,7 @@ use crate::json::Json;
 use crate::rules::names::{self, SUBDOMAIN_MAX, passes};
 use crate::rules::quantities;
 use crate::rules::table::by_name;
+use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The functions that the rule tables (`pods.txt`, `kinds.txt`) can call by name. Each validates one field, given as a
@@ -167,22 +168,10 @@ pub(super) fn parse_ip(text: &str) -> Option<IpAddr> {
     parts.next().is_none().then_some(address.into())
 }
 
-/// A network, such as `10.9.8.0/24`.
-#[derive(Clone, Copy)]
-pub(super) struct Cidr {
-    pub(super) address: IpAddr,
-    pub(super) prefix_bits: u32,
-}
-
-pub(super) fn parse_cidr(text: &str) -> Option<Cidr> {
-    let (address, bits) = text.split_once('/')?;
-    if bits.starts_with('+') {
-        return None;
-    }
-
-    let cidr = Cidr { address: parse_ip(address)?, prefix_bits: bits.parse().ok()? };
-    let address_bits = if cidr.address.is_ipv4() { 32 } else { 128 };
-    (cidr.prefix_bits <= address_bits).then_some(cidr)
+/// Reads a network, such as `10.9.8.0/24`, with the leading zeros that [`parse_ip`] allows.
+pub(super) fn parse_cidr(text: &str) -> Option<IpNet> {
+    let (address, bits) = text.split_once('/').filter(|(_, bits)| !bits.starts_with('+'))?;
+    IpNet::new(parse_ip(address)?, bits.parse().ok()?).ok()
 }
 
 pub(super) fn ip(place: &Place<'_>) {

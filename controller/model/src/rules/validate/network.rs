@@ -1,10 +1,11 @@
 //! The rules of services, endpoints, ingresses and network policies that concern several fields.
 
-use super::formats::{self, CIDR, Cidr, parse_cidr, parse_ip};
+use super::formats::{self, CIDR, parse_cidr, parse_ip};
 use super::place::{Check, Place};
 use crate::json::Json;
 use crate::rules::table::by_name;
 use crate::rules::{defaults, names};
+use ipnet::IpNet;
 use serde_json::Value;
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -188,19 +189,8 @@ fn kept_networks(spec: &Place<'_>) {
 
 /// A network must be in canonical form, with all host bits zero. Kubernetes requires this only in its newer fields.
 fn exact_cidr(place: &Place<'_>) {
-    let is_exact = parse_cidr(place.str()).is_some_and(|Cidr { address, prefix_bits }| {
-        let host_bits = left_aligned(address).checked_shl(prefix_bits).unwrap_or(0);
-        host_bits == 0 && place.str() == format!("{}/{prefix_bits}", address.to_canonical())
-    });
-    place.must(is_exact, CIDR);
-}
-
-/// Converts an address to 128 bits. An IPv4 address fills the highest 32, so that prefixes work alike in both families.
-fn left_aligned(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
-        IpAddr::V6(address) => address.to_bits(),
-    }
+    let canonical = |network: IpNet| format!("{}/{}", network.network().to_canonical(), network.prefix_len());
+    place.must(parse_cidr(place.str()).is_some_and(|network| place.str() == canonical(network)), CIDR);
 }
 
 fn ingress_class_annotation(ingress: &Place<'_>) {
@@ -267,13 +257,8 @@ fn exceptions(block: &Place<'_>) {
     let Some(network) = parse_cidr(block.text("cidr")) else { return };
     for exception in block.each("except") {
         if let Some(excepted) = parse_cidr(exception.str()) {
-            exception.must(is_strict_subset(excepted, network), "must be a strict subset of `cidr`");
+            let is_strict_subset = network.contains(&excepted) && excepted.prefix_len() > network.prefix_len();
+            exception.must(is_strict_subset, "must be a strict subset of `cidr`");
         }
     }
-}
-
-fn is_strict_subset(inner: Cidr, outer: Cidr) -> bool {
-    let is_same_family = inner.address.is_ipv4() == outer.address.is_ipv4();
-    let common_bits = (left_aligned(inner.address) ^ left_aligned(outer.address)).leading_zeros();
-    is_same_family && inner.prefix_bits > outer.prefix_bits && common_bits >= outer.prefix_bits
 }

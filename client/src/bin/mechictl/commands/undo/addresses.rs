@@ -14,6 +14,7 @@ use crate::session::Session;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use ipnet::IpNet;
 use mechi_client::{Compare, Error, Kind, Put, Txn};
 use serde_json::Value;
 use std::net::IpAddr;
@@ -125,15 +126,14 @@ fn bit_of(range: &str, address: &Address) -> Option<usize> {
             u128::from(ports.contains(port).then(|| port - ports.start())?)
         }
         Address::Ip(ip) => {
-            let (network, prefix_bits) = range.split_once('/')?;
-            let (offset, bits) = match (ip, network.parse().ok()?) {
-                (IpAddr::V4(ip), IpAddr::V4(network)) => (ip.to_bits().checked_sub(network.to_bits())?.into(), 32),
-                (IpAddr::V6(ip), IpAddr::V6(network)) => (ip.to_bits().checked_sub(network.to_bits())?, 128),
+            let network = range.parse::<IpNet>().ok().filter(|network| network.contains(ip))?;
+            let offset = match (ip, network.network()) {
+                (IpAddr::V4(ip), IpAddr::V4(first)) => u128::from(ip.to_bits() - first.to_bits()),
+                (IpAddr::V6(ip), IpAddr::V6(first)) => ip.to_bits() - first.to_bits(),
                 _ => return None,
             };
-            let host_bits = u32::checked_sub(bits, prefix_bits.parse().ok()?)?;
             // The network's own address has no bit.
-            offset.checked_sub(1).filter(|_| offset.unbounded_shr(host_bits) == 0)?
+            offset.checked_sub(1)?
         }
         Address::Volume(..) => return None,
     };
