@@ -6,13 +6,11 @@
 use crate::digest::{fnv, mix};
 use crate::kv::Revision;
 use crate::types::time::Time;
-use std::hash::{BuildHasher as _, RandomState};
+use uuid::{Builder, Uuid};
 
 /// Draws the uid of an object that a user creates: a random UUID of version 4.
 pub fn random_uid() -> String {
-    // Each `RandomState` has different keys, which come from the system's random numbers.
-    let number = || RandomState::new().hash_one(0_u8);
-    uuid(number(), number(), 4)
+    Uuid::new_v4().to_string()
 }
 
 /// Derives the uid of an object that a controller creates for an owner: a UUID of version 8. Controllers draw no random
@@ -28,7 +26,7 @@ pub fn derived(owner_uid: &str, at: Revision, now: Time, name: &str) -> String {
         let texts = owner_uid.bytes().chain([0]).chain(name.bytes());
         mix(fnv(numbers.chain(texts)))
     };
-    uuid(hash_half(0), hash_half(1), 8)
+    uuid(hash_half(0), hash_half(1))
 }
 
 /// The uid of an object that was stored without one, for example by hand. It does not change when the store is
@@ -42,21 +40,12 @@ pub fn assumed(key: &[u8], created: Revision) -> String {
 #[doc(hidden)]
 pub fn computed(cluster_id: u64, key: &[u8], created: Revision) -> String {
     let hashed_bytes = cluster_id.to_le_bytes().into_iter().chain(key.iter().copied());
-    uuid(mix(fnv(hashed_bytes)), created as u64, 8)
+    uuid(mix(fnv(hashed_bytes)), created as u64)
 }
 
-/// Formats two numbers as a UUID. The version replaces four bits of `high`, and the variant two bits of `low`.
-fn uuid(high: u64, low: u64, version: u64) -> String {
-    let high = (high & !0xf000) | (version << 12);
-    let low = (low & (u64::MAX >> 2)) | (1 << 63);
-    format!(
-        "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
-        high >> 32,
-        (high >> 16) & 0xffff,
-        high & 0xffff,
-        low >> 48,
-        low & 0xffff_ffff_ffff
-    )
+/// Formats two numbers as a UUID of version 8. The version replaces four bits of `high`, and the variant two of `low`.
+fn uuid(high: u64, low: u64) -> String {
+    Builder::from_custom_bytes(Uuid::from_u64_pair(high, low).into_bytes()).into_uuid().to_string()
 }
 
 #[cfg(test)]

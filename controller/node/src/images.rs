@@ -62,7 +62,7 @@ async fn make_layer(work: &Path) -> Result<String> {
     programs::run_checked(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), programs::NO_INPUT)
         .await?;
     let digest = ring::digest::digest(&ring::digest::SHA256, &fs::read(work.join("layer.tar"))?);
-    Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(data_encoding::HEXLOWER.encode(digest.as_ref()))
 }
 
 /// The configuration of an image whose default command sleeps until it gets a signal.

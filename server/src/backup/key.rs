@@ -45,7 +45,8 @@ impl Key {
         let joined: String = text.split_whitespace().collect();
         let base64 = joined.trim_end_matches('=').replace('-', "+").replace('_', "/");
 
-        let candidates = [decode_hex(&joined), STANDARD_NO_PAD.decode(base64).ok(), Some(text.trim().into())];
+        let from_hex = data_encoding::HEXLOWER_PERMISSIVE.decode(joined.as_bytes()).ok();
+        let candidates = [from_hex, STANDARD_NO_PAD.decode(base64).ok(), Some(text.trim().into())];
         candidates.iter().flatten().find_map(|bytes| Self::from_exact(bytes))
     }
 
@@ -90,15 +91,4 @@ fn describe_read(path: &Path) -> String {
     } else {
         format!("read the key file {}", path.display())
     }
-}
-
-fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    for pair in text.as_bytes().chunks(2) {
-        let &[high, low] = pair else { return None };
-        let high = char::from(high).to_digit(16)?;
-        let low = char::from(low).to_digit(16)?;
-        bytes.push((high * 16 + low) as u8);
-    }
-    Some(bytes)
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 #[test]
 fn a_key_means_the_same_however_it_is_saved() {
     let raw: Vec<u8> = (224..=255).collect();
-    let hex: String = raw.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = data_encoding::HEXLOWER.encode(&raw);
     let id = |bytes: &[u8]| Key::parse(bytes).map(|key| key.id());
     let wanted = id(&raw).unwrap();
     for text in [hex.clone(), hex.to_uppercase(), format!("{}\n{}", &hex[..60], &hex[60..])]

@@ -152,7 +152,7 @@ impl<'a> CommandLine<'a> {
 
     fn token_hash(&self) -> String {
         let token = self.token.as_deref().unwrap_or_default().trim();
-        hash(token.as_bytes()).map(|byte| format!("{byte:02x}")).concat()
+        data_encoding::HEXLOWER.encode(&hash(token.as_bytes()))
     }
 
     /// Asks the cluster to add this machine, and writes the result to `folder`.

@@ -4,6 +4,7 @@
 
 use crate::edn::Edn;
 use bytes::Bytes;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 use pb::compare::TargetUnion;
@@ -80,8 +81,7 @@ impl Codec for Bytes {
         if let Ok(text) = std::str::from_utf8(self) {
             return Edn::text(text);
         }
-        let hex: String = self.iter().map(|byte| format!("{byte:02x}")).collect();
-        Edn::map([("hex", Edn::Str(hex))])
+        Edn::map([("hex", Edn::Str(HEXLOWER.encode(self)))])
     }
 
     fn read(edn: &Edn) -> Result<Self, String> {
@@ -95,12 +95,7 @@ impl Codec for Bytes {
 
 /// Decodes pairs of hexadecimal digits.
 pub fn decode_hex(hex: &str) -> Option<Bytes> {
-    let mut bytes = Vec::with_capacity(hex.len() / 2);
-    for offset in (0..hex.len()).step_by(2) {
-        let digits = hex.get(offset..offset + 2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-    }
-    Some(bytes.into())
+    HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok().map(Bytes::from)
 }
 
 impl<T: Codec> Codec for Option<T> {

@@ -3,7 +3,6 @@
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Command, command::Request};
 use pb::request_op::Request as Op;
-use std::fmt::Write;
 
 /// Bytes of a key or a value that are shown.
 const BYTES_SHOWN: usize = 64;
@@ -27,15 +26,6 @@ pub(super) fn size(bytes: &[u8]) -> String {
 
 /// How to show a value: [`bytes()`] or [`size`].
 type ShowValue = fn(&[u8]) -> String;
-
-/// Writes bytes as hexadecimal digits.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
-}
 
 /// Shows a range of keys.
 fn keys(key: &[u8], end: &[u8]) -> String {

@@ -364,7 +364,7 @@ impl Walk<'_> {
         let mut fields: Vec<Field> = vec![("index", json!(index)), ("does", does.into())];
         // The readable form is truncated, so add the whole command for programs that compare logs.
         if self.out.is_json() && shows_values {
-            fields.push(("message", line::hex(&command.encode_to_vec()).into()));
+            fields.push(("message", data_encoding::HEXLOWER.encode(&command.encode_to_vec()).into()));
         }
 
         self.out.within("command", &fields)?;

@@ -5,6 +5,7 @@ use super::command::Command;
 use super::flags::Flag;
 use super::table::HELP_FLAG;
 use crate::limits::SUGGESTION_DISTANCE_MAX;
+use strsim::levenshtein;
 
 /// A command with its ancestors, the root first.
 pub(crate) type Path = Vec<&'static Command>;
@@ -99,7 +100,7 @@ fn unknown_command(root: &Command, program: &str, name: &[u8]) -> String {
     let typed = String::from_utf8_lossy(name).to_lowercase();
     let mut suggestions = String::new();
     for child in root.children {
-        let is_similar = distance(&typed, child.name) <= SUGGESTION_DISTANCE_MAX || child.name.starts_with(&typed);
+        let is_similar = levenshtein(&typed, child.name) <= SUGGESTION_DISTANCE_MAX || child.name.starts_with(&typed);
         if is_similar && !child.is_help() {
             suggestions.push_str(&format!("\t{}\n", child.name));
         }
@@ -107,29 +108,6 @@ fn unknown_command(root: &Command, program: &str, name: &[u8]) -> String {
 
     let message = format!("unknown command {} for \"{program}\"", mechi_text::quote::quote(name));
     if suggestions.is_empty() { message } else { format!("{message}\n\nDid you mean this?\n{suggestions}") }
-}
-
-/// Levenshtein's distance.
-fn distance(left: &str, right: &str) -> usize {
-    let right: Vec<char> = right.chars().collect();
-
-    // `row[length]` is the distance between the letters of `left` so far and the first `length` letters of `right`.
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (left_index, left_letter) in left.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = left_index + 1;
-
-        for (right_index, &right_letter) in right.iter().enumerate() {
-            let above = row[right_index + 1];
-            let by_substitution = diagonal + usize::from(left_letter != right_letter);
-            let by_deletion = above + 1;
-            let by_insertion = row[right_index] + 1;
-
-            row[right_index + 1] = by_substitution.min(by_deletion).min(by_insertion);
-            diagonal = above;
-        }
-    }
-    row[right.len()]
 }
 
 #[cfg(test)]

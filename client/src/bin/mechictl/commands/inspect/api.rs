@@ -11,6 +11,7 @@ use crate::limits::{UI_CHANGES_BEHIND_MAX, UI_PAST_READS_MAX, UI_ROWS_MAX, UI_SE
 use crate::quoting::{escaped, shown};
 use crate::secret::is_secret;
 use bytes::Bytes;
+use data_encoding::HEXLOWER_PERMISSIVE;
 use mechi_client::proto::mechi::v1::SpaceRequest;
 use mechi_client::proto::mvccpb::KeyValue;
 use mechi_client::{Client, Error, Get, Keys, Kind, WatchOptions};
@@ -59,7 +60,8 @@ impl<'a> Query<'a> {
     }
 
     fn bytes(self, name: &str) -> Result<Bytes, String> {
-        unhex(self.get(name).unwrap_or_default()).ok_or_else(|| format!("{name} is not hexadecimal"))
+        let digits = self.get(name).unwrap_or_default().as_bytes();
+        HEXLOWER_PERMISSIVE.decode(digits).map(Bytes::from).map_err(|_| format!("{name} is not hexadecimal"))
     }
 
     fn number(self, name: &str) -> Result<i64, String> {
@@ -158,10 +160,6 @@ impl Filter {
         let name = String::from_utf8_lossy(name).to_lowercase();
         self.words.iter().all(|word| name.contains(word))
     }
-}
-
-fn unhex(text: &str) -> Option<Bytes> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 /// The folders that lead to a prefix.

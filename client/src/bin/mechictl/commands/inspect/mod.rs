@@ -23,8 +23,7 @@ use crate::session::etcdctl_message;
 use mechi_client::{Error, Kind};
 
 fn hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+    data_encoding::HEXLOWER.encode(bytes)
 }
 
 /// Explains why a server has not answered a question about `what`.

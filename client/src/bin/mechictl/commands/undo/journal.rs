@@ -15,6 +15,7 @@ use crate::commands::history::origin::Origin;
 use crate::limits::UNDO_AGE_REPEAT_MAX;
 use crate::output::complain;
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use mechi_client::pb::ResponseHeader;
 use mechi_text::moment::{self, Moment};
 use prost::Message;
@@ -108,11 +109,7 @@ impl Identity {
         let options = option_names.map(|name| flags.printed(name));
         let text = format!("{:?}", (header.cluster_id, &keys.key[..], &keys.end[..], flags.bytes("from"), options));
         let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-
-        let mut name = String::new();
-        for byte in &digest.as_ref()[..8] {
-            name.push_str(&format!("{byte:02x}"));
-        }
+        let name = HEXLOWER.encode(&digest.as_ref()[..8]);
 
         let mut input = match origin {
             Some(origin) => origin.fingerprint(call)?,
