@@ -3,11 +3,10 @@
 use super::replay_file::check_writable;
 use crate::explore::run::Verdict;
 use anyhow::{Context as _, Result, ensure};
+use quick_junit::{NonSuccessKind, Report, TestCase, TestCaseStatus, TestSuite};
 use std::io::Read as _;
 use std::path::Path;
 use std::time::Duration;
-
-const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
 
 /// One test case.
 pub(crate) struct Case {
@@ -62,21 +61,22 @@ impl Case {
         self.outcome.verdict()
     }
 
-    fn to_xml(&self) -> String {
-        let content = match &self.outcome {
-            Outcome::Passed => String::new(),
-            Outcome::Skipped { reason } => format!(r#"<skipped message="{}"/>"#, escaped(reason)),
-            Outcome::Suspicious { headline, text } => {
-                format!(r#"<failure type="suspicious" message="{}">{}</failure>"#, escaped(headline), escaped(text))
-            }
-            Outcome::Failed { headline, text } => {
-                format!(r#"<failure message="{}">{}</failure>"#, escaped(headline), escaped(text))
-            }
+    fn to_junit(&self) -> TestCase {
+        let failure = |headline: &str, text: &str| {
+            let mut status = TestCaseStatus::non_success(NonSuccessKind::Failure);
+            status.set_message(valid(headline)).set_description(valid(text));
+            status
+        };
+        let status = match &self.outcome {
+            Outcome::Passed => TestCaseStatus::success(),
+            Outcome::Skipped { reason } => TestCaseStatus::skipped().set_message(valid(reason)).clone(),
+            Outcome::Suspicious { headline, text } => failure(headline, text).set_type("suspicious").clone(),
+            Outcome::Failed { headline, text } => failure(headline, text),
         };
 
-        let name = escaped(&self.name);
-        let seconds = self.duration.as_secs_f64();
-        format!(r#"<testcase classname="faults" name="{name}" time="{seconds:.3}">{content}</testcase>"#)
+        let mut case = TestCase::new(valid(&self.name), status);
+        case.set_classname("faults").set_time(self.duration);
+        case
     }
 }
 
@@ -91,23 +91,14 @@ pub(crate) fn check_target(path: &Path) -> Result<()> {
 }
 
 pub(crate) fn write(path: &Path, cases: &[Case]) -> Result<()> {
-    let failures = cases.iter().filter(|case| case.verdict() != Verdict::Passed).count();
-    let skipped = cases.iter().filter(|case| matches!(case.outcome, Outcome::Skipped { .. })).count();
-    let counts = format!(r#"tests="{}" failures="{failures}" errors="0" skipped="{skipped}""#, cases.len());
-
-    let mut xml = format!("{DECLARATION}\n<testsuites {counts}>\n<testsuite name=\"mechi-control\" {counts}>\n");
-    for case in cases {
-        xml += &case.to_xml();
-        xml.push('\n');
-    }
-    xml += "</testsuite>\n</testsuites>\n";
+    let mut suite = TestSuite::new("mechi-control");
+    suite.add_test_cases(cases.iter().map(Case::to_junit));
+    let xml = Report::unnamed().add_test_suite(suite).to_string()?;
 
     std::fs::write(path, xml).with_context(|| format!("write {}", path.display()))
 }
 
-fn escaped(text: &str) -> String {
-    // XML has no way to write most control characters.
-    let is_invalid =
-        |letter: char| (letter.is_control() && letter != '\n') || matches!(letter, '\u{fffe}' | '\u{ffff}');
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace(is_invalid, " ")
+/// Replaces the two characters that XML forbids and the library does not remove.
+fn valid(text: &str) -> String {
+    text.replace(['\u{fffe}', '\u{ffff}'], " ")
 }
