@@ -1,7 +1,7 @@
 //! Writes to standard output and standard error, each message in one write.
 
 use crate::quoting;
-use std::fmt::Display;
+use serde::Serialize;
 use std::io::{ErrorKind, Write};
 use std::process::exit;
 
@@ -14,8 +14,9 @@ pub(crate) fn out(bytes: impl AsRef<[u8]>) {
 }
 
 /// Writes a line of JSON to standard output. It may contain untrusted text, so unprintable characters are escaped.
-pub(crate) fn say_json(json: impl Display) {
-    out(quoting::json(&json.to_string()) + "\n");
+pub(crate) fn say_json(value: impl Serialize) {
+    let json = serde_json::to_string(&value).expect("our types have only strings as keys");
+    out(quoting::json(&json) + "\n");
 }
 
 /// Writes a line to standard error.

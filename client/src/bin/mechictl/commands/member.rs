@@ -3,7 +3,6 @@
 use super::get::is_serializable;
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
-use crate::go::json::Object;
 use crate::limits::HEX_NAME_CHARS_MAX;
 use crate::output::{complain, say, say_json};
 use crate::printers::{Format, Reply};
@@ -203,7 +202,7 @@ pub(super) async fn token(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     let join = session.ask_or_exit(session.client.join_token(ttl)).await?;
     if session.printer.format == Format::Json {
-        say_json(Object::new().text("token", &join.token).text("peer_url", &join.peer_url).raw("ttl", ttl).end());
+        say_json(TokenJson { token: &join.token, peer_url: &join.peer_url, ttl });
         return Ok(());
     }
 
@@ -212,6 +211,15 @@ pub(super) async fn token(call: &mut Call) -> Result<(), Exit> {
     let lifetime = call.flags.printed("ttl");
     complain(&format!("Within {lifetime}, run on the new machine: mechi join {url} --token <this token>"));
     Ok(())
+}
+
+/// A token for `mechi join`, with `-w json`.
+#[derive(serde::Serialize)]
+struct TokenJson<'a> {
+    token: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    peer_url: &'a str,
+    ttl: i64,
 }
 
 pub(super) async fn update(call: &mut Call) -> Result<(), Exit> {

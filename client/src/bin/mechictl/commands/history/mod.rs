@@ -9,16 +9,17 @@ pub(super) mod times;
 
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
-use crate::go::json::{Object, list};
 use crate::limits::HISTORY_ROWS_MAX;
 use crate::output::{complain, out, say_json};
 use crate::quoting::shown;
 use crate::session::Session;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use events::{Event, Past};
 use mechi_client::proto::mechi::v1::{Change, RevisionSummary};
 use mechi_client::{Keys, Kind};
 use mechi_text::moment;
 use origin::Origin;
+use serde::Serialize;
 use std::collections::VecDeque;
 
 /// Shown if the author or the time of a change is missing: the change predates the recording of both, or its client was
@@ -59,7 +60,7 @@ async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
     changes.drain(..changes.len().saturating_sub(limit));
 
     if call.flags.text("write-out") == "json" {
-        say_json(list(&changes, change_json));
+        say_json(Vec::from_iter(changes.iter().map(change_json)));
     } else {
         print_table(changes.iter().map(change_line));
     }
@@ -108,7 +109,7 @@ async fn print_revisions(call: &mut Call) -> Result<(), Exit> {
     let newest_unlisted = rows.drain(..excess_count).next_back();
 
     if call.flags.text("write-out") == "json" {
-        say_json(list(rows.make_contiguous(), revision_json));
+        say_json(Vec::from_iter(rows.iter().map(revision_json)));
     } else {
         print_table(rows.iter().map(|row| table_line(row.revision, row.wall_ms, &row.author, summary(row))));
     }
@@ -262,24 +263,39 @@ fn print_table(lines: impl Iterator<Item = [String; 4]>) {
     out(mechi_text::table::text(std::iter::once(titles).chain(lines)));
 }
 
-fn change_json(change: &Change) -> String {
-    Object::new()
-        .raw("revision", change.revision)
-        .raw("version", change.version)
-        .text("time", &time(change.wall_ms))
-        .text("author", &change.author)
-        .end()
+/// An item of `history -w json`.
+#[derive(Serialize)]
+struct ChangeJson<'a> {
+    revision: i64,
+    version: i64,
+    time: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    author: &'a str,
 }
 
-fn revision_json(row: &RevisionSummary) -> String {
-    Object::new()
-        .raw("revision", row.revision)
-        .text("time", &time(row.wall_ms))
-        .text("author", &row.author)
-        .raw("puts", row.puts)
-        .raw("deletes", row.deletes)
-        .bytes("key", &row.key)
-        .end()
+fn change_json(change: &Change) -> ChangeJson<'_> {
+    let Change { revision, version, .. } = *change;
+    ChangeJson { revision, version, time: time(change.wall_ms), author: &change.author }
+}
+
+/// An item of `history --prefix -w json`.
+#[derive(Serialize)]
+struct RevisionJson<'a> {
+    revision: i64,
+    time: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    author: &'a str,
+    puts: i64,
+    deletes: i64,
+    /// In base64.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    key: String,
+}
+
+fn revision_json(row: &RevisionSummary) -> RevisionJson<'_> {
+    let RevisionSummary { revision, puts, deletes, .. } = *row;
+    let key = BASE64_STANDARD.encode(&row.key);
+    RevisionJson { revision, time: time(row.wall_ms), author: &row.author, puts, deletes, key }
 }
 
 /// The time in UTC.

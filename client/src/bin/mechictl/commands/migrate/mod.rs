@@ -13,9 +13,8 @@ mod steps;
 use super::security::report::{self, Finding, Verdict};
 use crate::call::Call;
 use crate::exit::{BAD_FEATURE, ERROR, Exit, bad_args};
-use crate::go::json::{Object, string};
 use crate::limits::MIGRATED_MEMBERS_MAX;
-use crate::output::{out, say};
+use crate::output::{out, say, say_json};
 use crate::quoting::shown;
 use crate::session::Session;
 use crate::style;
@@ -92,10 +91,17 @@ pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
     if has_failed { Err(Exit::new(ERROR, "the cluster is not ready for a takeover")) } else { Ok(()) }
 }
 
+/// The output with `-w json`.
+#[derive(serde::Serialize)]
+struct ReportJson<'a> {
+    checks: &'a [Finding],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    steps: &'a [String],
+}
+
 fn print(findings: &[Finding], steps: &[String], is_json: bool) {
     if is_json {
-        let checks = Object::new().raw("checks", report::json(findings).trim_end());
-        say!("{}", checks.list("steps", steps, |step| string(step)).end());
+        say_json(ReportJson { checks: findings, steps });
         return;
     }
 

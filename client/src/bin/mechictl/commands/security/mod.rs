@@ -9,7 +9,7 @@ pub(super) mod report;
 
 use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, BAD_FEATURE, ERROR, Exit};
-use crate::output::out;
+use crate::output::{out, say_json};
 use crate::session::{self, etcdctl_message};
 use crate::style;
 use mechi_client::{Client, Config};
@@ -40,7 +40,7 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     findings.extend(check_files(call));
 
     if is_json {
-        out(report::json(&findings));
+        say_json(&findings);
     } else {
         out(report::text(&findings, style::allowed(&std::io::stdout())));
     }

@@ -1,10 +1,11 @@
 //! The findings of `security status` and `migrate check`, and their output.
 
-use crate::go::json::{Object, list};
-use crate::quoting::{self, one_line};
+use crate::quoting::one_line;
 use crate::style::{BOLD, GREEN, RED, paint};
+use serde::Serialize;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Verdict {
     Pass,
     /// The setup is safe only under a condition that this program cannot check, or will soon become unsafe.
@@ -13,14 +14,17 @@ pub(crate) enum Verdict {
 }
 
 /// The result of one check.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
     /// The endpoint, member or file.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) target: String,
     pub(crate) check: &'static str,
+    #[serde(rename = "result")]
     pub(crate) verdict: Verdict,
     pub(crate) reason: String,
     /// The flag or command that fixes the problem; empty if there is nothing to do.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) fix: String,
 }
 
@@ -64,20 +68,6 @@ pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
     mechi_text::table::text(rows)
 }
 
-/// The findings as one array.
-pub(crate) fn json(findings: &[Finding]) -> String {
-    let object = |finding: &Finding| {
-        Object::new()
-            .text("target", &finding.target)
-            .text("check", finding.check)
-            .text("result", name(finding.verdict))
-            .text("reason", &finding.reason)
-            .text("fix", &finding.fix)
-            .end()
-    };
-    quoting::json(&list(findings, object)) + "\n"
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,6 +82,7 @@ mod tests {
                      fail  b:1          authentication  it is off. Fix: mechictl auth enable\n";
         assert_eq!(text(&findings, false), lines);
         let second = r#"{"target":"b:1","check":"authentication","result":"fail","reason":"it is off","fix":"mechictl auth enable"}]"#;
-        assert!(json(&findings).trim_end().ends_with(second), "{}", json(&findings));
+        let json = serde_json::to_string(&findings).expect("findings are JSON");
+        assert!(json.ends_with(second), "{json}");
     }
 }

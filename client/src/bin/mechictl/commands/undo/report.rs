@@ -3,16 +3,18 @@
 use super::objects::{self, Object};
 use super::old::Goal;
 use super::plan::Change;
-use crate::go::json;
 use crate::limits::{PROGRESS_INTERVAL, UNDO_SHOWN_BYTES_MAX, UNDO_SHOWN_CHANGES_MAX};
-use crate::output::{complain, say};
+use crate::output::{complain, say, say_json};
 use crate::quoting::shown;
 use crate::secret::is_secret;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use mechi_text::quote::quote;
+use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
+use std::num::NonZeroI64;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -190,13 +192,13 @@ impl Report {
         let key = &change.key;
 
         if self.is_json {
-            let line = json::Object::new()
-                .text("action", action)
-                .bytes("key", key)
-                .number("mod_revision", change.seen)
-                .some("value_bytes", change.value.as_ref(), |value| value.len().to_string())
-                .number("lease", change.lease);
-            say!("{}", line.end());
+            say_json(KeyJson::Change {
+                action,
+                key: BASE64_STANDARD.encode(key),
+                mod_revision: NonZeroI64::new(change.seen),
+                value_bytes: change.value.as_ref().map(Bytes::len),
+                lease: NonZeroI64::new(change.lease),
+            });
             return;
         }
         if !self.shows_all && self.changes() > UNDO_SHOWN_CHANGES_MAX {
@@ -220,7 +222,7 @@ impl Report {
         self.left += 1;
         self.advice.extend(advice);
         if self.is_json {
-            say!("{}", json::Object::new().text("action", "left").bytes("key", key).text("reason", name).end());
+            say_json(KeyJson::Left { action: "left", key: BASE64_STANDARD.encode(key), reason: name });
         } else {
             say!("left     {}  {text}", shown(key));
         }
@@ -256,14 +258,7 @@ impl Report {
         let left = self.left;
 
         if self.is_json {
-            let plan = json::Object::new()
-                .raw("to", to)
-                .raw("revision", current)
-                .raw("restore", restore)
-                .raw("revert", revert)
-                .raw("delete", delete)
-                .raw("left", left);
-            say!("{}", json::Object::new().raw("plan", plan.end()).end());
+            say_json(SummaryJson::Plan { to, revision: current, restore, revert, delete, left });
             return;
         }
 
@@ -291,17 +286,55 @@ impl Report {
     pub(super) fn outcome(&mut self, is_finished: bool) {
         let Self { written, left, revision, .. } = *self;
         if self.is_json {
-            let outcome = json::Object::new()
-                .raw("finished", is_finished)
-                .raw("undone", written)
-                .raw("left", left)
-                .number("revision", revision);
-            say!("{}", json::Object::new().raw("outcome", outcome.end()).end());
+            let revision = NonZeroI64::new(revision);
+            say_json(SummaryJson::Outcome { finished: is_finished, undone: written, left, revision });
         } else {
             self.advise();
             say!("{written} keys undone, {left} left");
         }
     }
+}
+
+/// A line of JSON about one key, which is in base64.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum KeyJson {
+    Change {
+        action: &'static str,
+        key: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mod_revision: Option<NonZeroI64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        value_bytes: Option<usize>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lease: Option<NonZeroI64>,
+    },
+    Left {
+        action: &'static str,
+        key: String,
+        reason: &'static str,
+    },
+}
+
+/// A line of JSON about all keys.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum SummaryJson {
+    Plan {
+        to: i64,
+        revision: i64,
+        restore: u64,
+        revert: u64,
+        delete: u64,
+        left: u64,
+    },
+    Outcome {
+        finished: bool,
+        undone: u64,
+        left: u64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        revision: Option<NonZeroI64>,
+    },
 }
 
 /// Formats a value as one short line. Hides the contents of secrets, and of Kubernetes objects, which may contain
