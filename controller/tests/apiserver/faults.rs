@@ -113,9 +113,8 @@ async fn no_conflict_is_injected_into_a_write_that_would_leave_the_object_as_it_
 }
 
 #[tokio::test]
-async fn the_kind_repeat_closes_the_watch_once_and_sends_no_event_twice() {
-    let repeat = serde_json::from_value(json!("repeat")).unwrap();
-    let (tested, observer) = start(listed(repeat, "configmaps/default/a", 1)).await;
+async fn a_close_ends_the_watch_once_and_sends_no_event_twice() {
+    let (tested, observer) = start(listed(Kind::Close, "configmaps/default/a", 1)).await;
     let before = observer.get(MAPS).await.1;
     let watch = Watch::of_maps(&tested, before.text(VERSION)).await;
     let added = json!({"type": "ADDED", "object": create_map(&observer).await});
@@ -149,8 +148,9 @@ async fn a_fault_never_ends_a_watch_between_the_events_of_one_revision() {
 
 #[tokio::test]
 async fn under_any_seed_a_client_that_resumes_sees_rising_versions_and_the_observer_sees_every_event() {
+    let kinds = [Kind::Delay, Kind::Lose, Kind::Close, Kind::Compact];
     let run = async |seed| {
-        let (tested, observer) = start(Plan::Seeded { seed, kinds: Vec::new() }).await;
+        let (tested, observer) = start(Plan::Seeded { seed, kinds: kinds.to_vec() }).await;
         let mut versions = vec![create_map(&observer).await.text(VERSION).to_owned()];
         for n in 1..=8 {
             versions.push(observer.patch(MAP, json!({"data": {"n": n.to_string()}})).await.1.text(VERSION).to_owned());
@@ -180,7 +180,7 @@ async fn under_any_seed_a_client_that_resumes_sees_rising_versions_and_the_obser
         tested.api.faults.injected()
     };
     let injected = futures_util::future::join_all((1..=20).map(run)).await.concat();
-    for kind in [Kind::Delay, Kind::Lose, Kind::Close, Kind::Compact] {
+    for kind in kinds {
         assert!(injected.iter().any(|one| one.fault.fault == kind), "{kind:?}");
     }
 }

@@ -216,13 +216,6 @@ def test_a_replay_injects_the_faults_of_its_file_however_it_was_saved(tmp_path: 
     assert "faults, line 2: unknown variant `fire`" in control(tmp_path, "test", "--replay=faults", "--", "true").stderr
 
 
-def test_all_released_names_of_kinds_are_accepted(tmp_path: Path) -> None:
-    names = "delay,lose,repeat,compact,dead-node,conflict,stall,restart"
-    (tmp_path / "faults").write_text("".join(f'{{"fault":"{one}","nth":1,"object":"a"}}\n' for one in names.split(",")))
-    for flags in [["--seed=1", f"--faults={names}"], ["--replay=faults"]]:
-        assert control(tmp_path, "test", *flags, "--", "true").returncode == 0
-
-
 def test_a_run_that_injects_nothing_says_so_and_a_wrong_target_is_refused_first(tmp_path: Path) -> None:
     (tmp_path / "typo").write_text('{"fault": "stall", "object": "configmap/default/a", "nth": 1}')
     (tmp_path / "zero").write_text('{"fault": "stall", "object": "configmaps/default/a", "nth": 0}')

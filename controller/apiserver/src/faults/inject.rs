@@ -135,10 +135,8 @@ impl Faults {
         };
         self.note_if_lease(call, write, object);
 
-        let fitting = match verb {
-            "deletecollection" => Fitting::deletion_of_collection(self.program),
-            _ => Fitting::write(self.program, !expected_version(write).is_empty()),
-        };
+        let is_conditional = verb != "deletecollection" && !expected_version(write).is_empty();
+        let fitting = Fitting::write(self.program, is_conditional);
         let step = Step::new(Source::Program, &action, &name);
         let (trace_index, fault) = self.ledger().decide_write(plan, step, &fitting);
 

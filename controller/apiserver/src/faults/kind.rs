@@ -12,9 +12,7 @@ pub enum Kind {
     Delay,
     /// An event and those behind it never arrive; the watch ends with 410
     Lose,
-    /// After an event the watch ends without an error; also accepted as `repeat`
-    #[serde(alias = "repeat")]
-    #[value(alias = "repeat")]
+    /// After an event the watch ends without an error
     Close,
     /// After an event the watch ends with 410
     Compact,
@@ -28,33 +26,33 @@ pub enum Kind {
     Stall,
     /// A write is applied, and the server closes the program's connections instead of answering
     Restart,
-    /// A write is applied, and the response is 504; among the default kinds only with --envtest
+    /// A write is applied, and the response is 504; --explore tries it by default only with --envtest
     Timeout,
-    /// The --operator is killed and restarted instead of a write; in seeds only if it is named
+    /// The --operator is killed and restarted instead of a write
     CrashBefore,
-    /// The --operator is killed and restarted after a write, before the response; in seeds only if it is named
+    /// The --operator is killed and restarted after a write, before the response
     CrashAfter,
-    /// A write is refused with 429; in seeds only if it is named
+    /// A write is refused with 429
     #[serde(rename = "refuse-429")]
     #[value(name = "refuse-429")]
     Refuse429,
-    /// A write is refused with 500; in seeds only if it is named
+    /// A write is refused with 500
     #[serde(rename = "refuse-500")]
     #[value(name = "refuse-500")]
     Refuse500,
-    /// A write is refused with 503; in seeds only if it is named
+    /// A write is refused with 503
     #[serde(rename = "refuse-503")]
     #[value(name = "refuse-503")]
     Refuse503,
-    /// A get, list or watch is refused with 429; in seeds only if it is named
+    /// A get, list or watch is refused with 429
     #[serde(rename = "refuse-read-429")]
     #[value(name = "refuse-read-429")]
     RefuseRead429,
-    /// A get, list or watch is refused with 500; in seeds only if it is named
+    /// A get, list or watch is refused with 500
     #[serde(rename = "refuse-read-500")]
     #[value(name = "refuse-read-500")]
     RefuseRead500,
-    /// A get, list or watch is refused with 503; in seeds only if it is named
+    /// A get, list or watch is refused with 503
     #[serde(rename = "refuse-read-503")]
     #[value(name = "refuse-read-503")]
     RefuseRead503,

@@ -113,7 +113,7 @@ impl Ledger {
 
     /// Numbers a step under its object and under each matching pattern, and returns the plan's fault for it.
     fn count(&mut self, plan: &Plan, step: &mut Step, fitting: &Fitting) -> Option<Fault> {
-        step.fits = fitting.all();
+        step.fits.clone_from(&fitting.kinds);
         step.nth = self.next_number(&step.object, fitting.class)?;
         let mut fault = plan.choose(&step.object, step.nth, fitting);
 

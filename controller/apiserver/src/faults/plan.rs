@@ -1,8 +1,4 @@
 //! Plans, and the faults that fit each step.
-//!
-//! A seed picks a fault by its index among the kinds that apply to a step. Seeds must inject the same faults as in
-//! released versions. So append a new kind to the `named` list, and for a new type of step, put the existing kinds in
-//! `unseeded`.
 
 use super::{Kind, StepClass};
 use crate::limits::FAULT_STEPS_MAX;
@@ -41,7 +37,7 @@ pub enum Plan {
     Seeded {
         /// Decides the steps and their faults.
         seed: u64,
-        /// The kinds of faults to inject. If empty, the default kinds are used.
+        /// The kinds of faults to inject. If empty, all but [`Kind::LostNode`].
         kinds: Vec<Kind>,
     },
     /// These faults, as far as their steps are reached.
@@ -62,61 +58,44 @@ pub enum Program {
 /// The faults that can hit a step.
 pub(super) struct Fitting {
     pub(super) class: StepClass,
-    /// A seed injects these by default.
-    usual: Vec<Kind>,
-    /// A seed injects these only if `--faults` names them.
-    named: Vec<Kind>,
-    /// No seed injects these.
-    unseeded: Vec<Kind>,
+    pub(super) kinds: Vec<Kind>,
 }
 
 impl Fitting {
     pub(super) fn event(may_kill_node: bool) -> Self {
-        let mut usual = vec![Kind::Delay, Kind::Lose, Kind::Close, Kind::Compact];
-        let mut named = Vec::new();
+        let mut kinds = vec![Kind::Delay, Kind::Lose, Kind::Close, Kind::Compact];
         if may_kill_node {
-            usual.push(Kind::DeadNode);
-            named.push(Kind::LostNode);
+            kinds.extend([Kind::DeadNode, Kind::LostNode]);
         }
-        Self { class: StepClass::Event, usual, named, unseeded: Vec::new() }
+        Self { class: StepClass::Event, kinds }
     }
 
     /// A write is conditional if it names a resource version.
     pub(super) fn write(program: Program, is_conditional: bool) -> Self {
-        let (lost_response, mut named) = match program {
-            Program::Command => (Kind::Restart, vec![Kind::Timeout]),
-            Program::Operator => (Kind::Restart, vec![Kind::Timeout, Kind::CrashBefore, Kind::CrashAfter]),
-            // A restart would close the connections of the suite's assertions, too.
-            Program::Suite => (Kind::Timeout, vec![]),
-        };
-        named.extend([Kind::Refuse429, Kind::Refuse500, Kind::Refuse503]);
-
-        let mut usual = vec![Kind::Stall, lost_response];
-        if is_conditional {
-            usual.push(Kind::Conflict);
+        let mut kinds = vec![Kind::Stall];
+        // A restart would close the connections of a suite's assertions, too.
+        if program != Program::Suite {
+            kinds.push(Kind::Restart);
         }
-        Self { class: StepClass::Write, usual, named, unseeded: Vec::new() }
-    }
-
-    pub(super) fn deletion_of_collection(program: Program) -> Self {
-        let unseeded = Self::write(program, false).all();
-        Self { class: StepClass::Write, usual: Vec::new(), named: Vec::new(), unseeded }
+        if is_conditional {
+            kinds.push(Kind::Conflict);
+        }
+        kinds.push(Kind::Timeout);
+        if program == Program::Operator {
+            kinds.extend([Kind::CrashBefore, Kind::CrashAfter]);
+        }
+        kinds.extend([Kind::Refuse429, Kind::Refuse500, Kind::Refuse503]);
+        Self { class: StepClass::Write, kinds }
     }
 
     pub(super) fn read() -> Self {
-        let named = vec![Kind::RefuseRead429, Kind::RefuseRead500, Kind::RefuseRead503];
-        Self { class: StepClass::Read, usual: Vec::new(), named, unseeded: Vec::new() }
+        Self { class: StepClass::Read, kinds: vec![Kind::RefuseRead429, Kind::RefuseRead500, Kind::RefuseRead503] }
     }
 
-    pub(super) fn all(&self) -> Vec<Kind> {
-        [&self.usual[..], &self.named, &self.unseeded].concat()
-    }
-
-    fn for_seed(&self, kinds: &[Kind]) -> Vec<Kind> {
-        if kinds.is_empty() {
-            return self.usual.clone();
-        }
-        self.usual.iter().chain(&self.named).copied().filter(|kind| kinds.contains(kind)).collect()
+    /// The kinds that a seed chooses from. A lost node has to be named: a correct program may need all nodes.
+    fn for_seed(&self, named: &[Kind]) -> Vec<Kind> {
+        let is_wanted = |kind: &Kind| if named.is_empty() { *kind != Kind::LostNode } else { named.contains(kind) };
+        self.kinds.iter().copied().filter(is_wanted).collect()
     }
 }
 
@@ -136,7 +115,7 @@ impl Plan {
     pub(super) fn choose(&self, object: &str, nth: u64, fitting: &Fitting) -> Option<Fault> {
         let Self::Seeded { seed, kinds } = self else {
             let mut at_step = self.listed().iter().filter(|listed| listed.object == object && listed.nth == nth);
-            return at_step.find(|listed| fitting.all().contains(&listed.fault)).cloned();
+            return at_step.find(|listed| fitting.kinds.contains(&listed.fault)).cloned();
         };
 
         let possible = fitting.for_seed(kinds);
@@ -161,4 +140,26 @@ impl Plan {
 /// Whether the object is an Event. Clients may drop those at any error, so a fault would prove nothing.
 pub(super) fn is_kubernetes_event(object: &str) -> bool {
     matches!(object.split('/').next(), Some("events" | "events.events.k8s.io"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::ValueEnum as _;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn seeds_inject_every_kind_by_default_except_a_lost_node() {
+        let mut injected = BTreeSet::new();
+        for fitting in [Fitting::event(true), Fitting::write(Program::Operator, true), Fitting::read()] {
+            for seed in 1..=400 {
+                if let Some(chosen) = (Plan::Seeded { seed, kinds: Vec::new() }).choose("pods/a/b", 1, &fitting) {
+                    injected.insert(chosen.fault);
+                }
+            }
+        }
+
+        let missing: Vec<_> = Kind::value_variants().iter().filter(|kind| !injected.contains(kind)).collect();
+        assert_eq!(missing, [&Kind::LostNode]);
+    }
 }
