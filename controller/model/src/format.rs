@@ -5,11 +5,8 @@
 //! | --- | --- | --- |
 //! | 1 | `/registry/`, which Kubernetes uses, too; there is no format key | computed from cluster, key and revision |
 //! | 2 | `/mechi-control/` | stored with the objects |
-//!
-//! Programs that know only format 1 do not read the format key, so they have to be stopped in another way: [`claim`]
-//! occupies their two election keys. It attaches no lease, so the keys never expire and no old replica becomes leader.
 
-use crate::keys::{FORMAT, election};
+use crate::keys::FORMAT;
 use crate::kv::{Error, Guard, Kv, Outcome, Txn, get};
 use crate::limits::TRIES_MAX;
 use crate::migrate::first_format;
@@ -20,13 +17,6 @@ pub const VERSION: u64 = 2;
 
 /// This program's version.
 const PROGRAM_VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// The components with an election.
-pub(crate) const COMPONENTS: [&str; 2] = ["controllers", "scheduler"];
-
-/// The value that we write to the election keys of format 1. It explains to a user why there is no leader.
-pub(crate) const NOTICE: &str =
-    "no replica of this version: a newer mechi-control keeps its data under /mechi-control/";
 
 /// Why this version does not use a store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,25 +113,19 @@ pub async fn check<K: Kv>(kv: &K) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks a store like [`check`], writes the format key if there is none, and occupies the election keys of format 1,
-/// so that no replica of an older version ever leads.
+/// Checks a store like [`check`], and writes the format key if there is none.
 ///
 /// # Errors
 ///
-/// Fails as [`check`] does, and with [`Refusal::Leads`] while a replica of an older version leads. A store that is
-/// refused stays unchanged.
+/// Fails as [`check`] does. A store that is refused stays unchanged.
 pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
     for _ in 0..TRIES_MAX {
         check(kv).await?;
-
-        let mut txn = hold_old_elections(kv, Txn::new()).await?;
-        if get(kv, FORMAT).await?.is_none() {
-            txn = txn.guard(Guard::Absent { key: FORMAT.into() }).put(FORMAT, marker(false));
-        }
-        if txn.is_empty() {
+        if get(kv, FORMAT).await?.is_some() {
             return Ok(());
         }
 
+        let txn = Txn::new().guard(Guard::Absent { key: FORMAT.into() }).put(FORMAT, marker(false));
         match kv.txn(&txn).await {
             Ok(Outcome::Committed(_)) => return Ok(()),
             // Another replica claimed the store concurrently, or the response was lost. Check again.
@@ -152,93 +136,22 @@ pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
     Err(Error::Unavailable("the format key changes each time it is looked at".to_owned()).into())
 }
 
-/// Adds writes that occupy each vacant election key of format 1.
-///
-/// # Errors
-///
-/// Fails with [`Refusal::Leads`] if an older version's replica is the leader.
-pub(crate) async fn hold_old_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, Refusal> {
-    for component in COMPONENTS {
-        txn = hold(kv, txn, component, first_format::election(component), "an older", NOTICE).await?;
-    }
-    Ok(txn)
-}
-
-/// Adds writes that occupy the current format's election keys. No replica can lead until the keys are deleted.
-///
-/// # Errors
-///
-/// Fails with [`Refusal::Leads`] if a replica is the leader.
-pub(crate) async fn hold_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, Refusal> {
-    for component in COMPONENTS {
-        txn = hold(kv, txn, component, election(component), "this", "mechi-control migrate").await?;
-    }
-    Ok(txn)
-}
-
-/// Adds a write that occupies an election key, without a lease. If a replica holds the key, this fails with
-/// [`Refusal::Leads`], which includes `whose` to describe the replica's version.
-async fn hold<K: Kv>(
-    kv: &K,
-    txn: Txn,
-    component: &'static str,
-    key: String,
-    whose: &'static str,
-    value: &'static str,
-) -> Result<Txn, Refusal> {
-    match get(kv, &key).await? {
-        // A replica's key has a lease; a key without one was written by this function.
-        Some(stored) if stored.lease != 0 => {
-            let identity = String::from_utf8_lossy(&stored.value).into_owned();
-            Err(Refusal::Leads { component, identity, whose })
-        }
-        Some(_) => Ok(txn),
-        None => Ok(txn.guard(Guard::Absent { key: key.clone().into() }).put(key, value)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::{KeyValue, Local};
-    use std::time::Duration;
-
-    fn stored(kv: &Local, key: &str) -> Option<KeyValue> {
-        kv.with(|store| store.get(key.as_bytes()).cloned())
-    }
+    use crate::kv::{Local, Range};
 
     #[tokio::test]
-    async fn an_empty_store_gets_the_format_key_and_excludes_old_replicas() {
+    async fn an_empty_store_gets_only_the_format_key() {
         let kv = Local::new(7);
         assert_eq!(claim(&kv).await, Ok(()));
         let revision = kv.with(|store| store.revision());
         assert_eq!(claim(&kv).await, Ok(()), "by the second replica");
         assert_eq!(kv.with(|store| store.revision()), revision, "nothing is written again");
-        for component in ["scheduler", "controllers"] {
-            // This is how a replica of an older version becomes the leader.
-            let key = format!("/registry/_coord/election/{component}");
-            let lease = kv.grant(Duration::from_secs(3)).await.expect("a lease");
-            let campaign = Txn::new().guard(Guard::Absent { key: key.clone().into() }).put_leased(key, "old", lease);
-            assert!(matches!(kv.txn(&campaign).await, Ok(Outcome::Refused { .. })));
-        }
-    }
 
-    #[tokio::test]
-    async fn a_replica_writes_nothing_while_an_older_version_leads() {
-        let kv = Local::new(7);
-        let lease = kv.grant(Duration::from_secs(60)).await.expect("a lease");
-        let key = "/registry/_coord/election/scheduler";
-        kv.txn(&Txn::new().put_leased(key, "old-1", lease)).await.expect("written");
-        let revision = kv.with(|store| store.revision());
-        let refused = claim(&kv).await.expect_err("an older replica leads");
-        assert_eq!(
-            refused.to_string(),
-            "replica \"old-1\" of an older mechi-control leads the scheduler: stop it first"
-        );
-        assert_eq!(kv.with(|store| store.revision()), revision);
-        kv.revoke(lease).await.expect("it stops");
-        assert_eq!(claim(&kv).await, Ok(()));
-        assert_eq!(stored(&kv, key).map(|stored| stored.lease), Some(0));
+        let all = Range { key: "/".into(), end: "0".into(), limit: 0, revision: 0 };
+        let items = kv.range(all).await.expect("a page").items;
+        assert_eq!(items.iter().map(|item| &item.key).collect::<Vec<_>>(), [FORMAT]);
     }
 
     #[tokio::test]

@@ -7,8 +7,8 @@ use std::time::Duration;
 /// Wait before another read from a store that did not answer.
 pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
 
-/// Interval at which a start or a migration checks whether an older replica still leads.
-pub(crate) const OLD_LEADER_POLL: Duration = Duration::from_millis(500);
+/// Interval at which a migration checks whether a replica still leads.
+pub(crate) const MIGRATE_LEADER_POLL: Duration = Duration::from_millis(500);
 
 /// How long a migration waits for a leader to stop. A killed leader's lease lasts another 3 s.
 pub(crate) const MIGRATE_WAIT_MAX: Duration = Duration::from_secs(9);

@@ -1,7 +1,7 @@
 //! The check of the stored data's format at each start, and the command `migrate`, which migrates an older version's
 //! data.
 
-use crate::limits::{MIGRATE_WAIT_MAX, OLD_LEADER_POLL, READ_RETRY};
+use crate::limits::{MIGRATE_LEADER_POLL, MIGRATE_WAIT_MAX, READ_RETRY};
 use crate::store::Store;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
@@ -63,7 +63,7 @@ async fn migrate_once_leaderless<K: Kv>(kv: &K, mode: Mode, out: &mut impl Write
 
     loop {
         match migrate(kv, mode, &mut print_line).await {
-            Err(Refusal::Leads { .. }) if started.elapsed() < MIGRATE_WAIT_MAX => sleep(OLD_LEADER_POLL).await,
+            Err(Refusal::Leads { .. }) if started.elapsed() < MIGRATE_WAIT_MAX => sleep(MIGRATE_LEADER_POLL).await,
             result => return result.context("migrate the control plane's data"),
         }
     }
@@ -85,8 +85,7 @@ fn print_report(report: &Report, mode: Mode, out: &mut impl Write) -> Result<()>
 /// Waits for the store and checks the format of its data, before anything else is read or written. Returns early on
 /// `stop`.
 ///
-/// A replica that `may_lead` also waits until no replica of an older version leads, and keeps such replicas from ever
-/// leading again.
+/// A replica that `may_lead` also writes the format key into a store that has none.
 ///
 /// # Errors
 ///
@@ -98,12 +97,11 @@ pub async fn ready(store: &Store, may_lead: bool, stop: &mut watch::Receiver<boo
     while !*stop.borrow() {
         let checked = if may_lead { format::claim(&kv).await } else { format::check(&kv).await };
         let Err(refusal) = checked else { return Ok(()) };
-        let delay = match &refusal {
-            Refusal::Leads { .. } => OLD_LEADER_POLL,
-            Refusal::Store(Error::Unavailable(_) | Error::Unknown(_) | Error::Compacted(_)) => READ_RETRY,
+        match &refusal {
+            Refusal::Store(Error::Unavailable(_) | Error::Unknown(_) | Error::Compacted(_)) => {}
             Refusal::Store(error) => bail!("check the format of the stored data: {error}{}", advice_on_rights(error)),
             _ => bail!(refusal),
-        };
+        }
 
         let why = refusal.to_string();
         if logged_reason.as_ref() != Some(&why) {
@@ -114,7 +112,7 @@ pub async fn ready(store: &Store, may_lead: bool, stop: &mut watch::Receiver<boo
         tokio::select! {
             // An error means that the sender is gone, because the program ends.
             _ = stop.changed() => {}
-            () = sleep(delay) => {}
+            () = sleep(READ_RETRY) => {}
         }
     }
     Ok(())
@@ -124,8 +122,7 @@ pub async fn ready(store: &Store, may_lead: bool, stop: &mut watch::Receiver<boo
 fn advice_on_rights(error: &Error) -> &'static str {
     let message = error.to_string();
     if message.contains("permission denied") || message.contains("user name is empty") {
-        "; --user or --cert must name a user who may read /registry/, and also write /registry/_coord/ and \
-         /mechi-control"
+        "; --user or --cert must name a user who may read /registry/, and also write /mechi-control"
     } else {
         ""
     }

@@ -18,7 +18,7 @@ pub(super) type Fields = Map<String, Value>;
 pub(super) const KINDS: [Kind; 5] = [Kind::Namespace, Kind::Node, Kind::Deployment, Kind::ReplicaSet, Kind::Pod];
 
 /// The key of a component's election.
-pub(crate) fn election(component: &str) -> String {
+pub(super) fn election(component: &str) -> String {
     format!("{ROOT}_coord/election/{component}")
 }
 

@@ -1,12 +1,11 @@
 //! Migrates the data of the first format to this version's keys. Objects keep their uids.
 //!
-//! The objects do not fit into one transaction. A migration may also be interrupted at any point, and replicas of both
-//! versions may be running. It therefore takes three steps:
+//! The objects do not fit into one transaction, and a migration may be interrupted at any point. It therefore takes
+//! three steps, and begins only while no replica leads:
 //!
-//! 1. Occupy the leader election keys of both formats, and mark the store as migrating. From then on no replica of any
-//!    version acts.
+//! 1. Occupy the election keys, and mark the store as migrating. From then on no replica acts.
 //! 2. Move the objects in batches.
-//! 3. Write the new format key, and release this format's elections.
+//! 3. Write the new format key, and release the elections.
 //!
 //! # Invariants
 //!
@@ -17,9 +16,9 @@
 pub(crate) mod first_format;
 mod moves;
 
-use crate::format::{self, COMPONENTS, Refusal};
+use crate::format::{self, Refusal};
 use crate::keys::{FORMAT, brake, election};
-use crate::kv::{Error, Guard, Kv, Outcome, Pages, Revision, Txn, get};
+use crate::kv::{Error, Guard, KeyValue, Kv, Outcome, Pages, Revision, Txn, get};
 use crate::limits::{MIGRATE_BATCH_MAX, MIGRATE_ROUNDS_MAX, TRIES_MAX};
 use moves::{Move, plan, read_migrated};
 use std::collections::BTreeMap;
@@ -45,6 +44,9 @@ pub struct Report {
     /// Keys that were left as they are, with the reason.
     pub left: BTreeMap<String, String>,
 }
+
+/// The components with an election.
+const COMPONENTS: [&str; 2] = ["controllers", "scheduler"];
 
 /// The component whose election fences the writes of a migration.
 const FENCING_COMPONENT: &str = COMPONENTS[0];
@@ -86,12 +88,19 @@ async fn dry_run<K: Kv>(kv: &K, on_progress: &mut impl FnMut(String)) -> Result<
     Ok(Report { moved: moves.len(), foreign, left })
 }
 
-/// Takes the elections of both formats, and marks the store as migrating. Returns the fencing token for the migration's
-/// writes.
+/// Takes the elections, and marks the store as migrating. Returns the fencing token for the migration's writes.
 async fn take_elections<K: Kv>(kv: &K) -> Result<Revision, Refusal> {
     for _ in 0..TRIES_MAX {
-        let txn = format::hold_old_elections(kv, Txn::new()).await?;
-        let txn = format::hold_elections(kv, txn).await?;
+        let mut txn = Txn::new();
+        for component in COMPONENTS {
+            // A leader of the first format would take the moved objects for deleted, and delete their dependents.
+            refuse_leader(kv, component, &first_format::election(component), "an older").await?;
+
+            let key = election(component);
+            if refuse_leader(kv, component, &key, "this").await?.is_none() {
+                txn = txn.guard(Guard::Absent { key: key.clone().into() }).put(key, "mechi-control migrate");
+            }
+        }
 
         let marker = get(kv, FORMAT).await?;
         let marker_unchanged = Guard::Seen { key: FORMAT.into(), modified: marker.map_or(0, |item| item.modified) };
@@ -110,6 +119,22 @@ async fn take_elections<K: Kv>(kv: &K) -> Result<Revision, Refusal> {
         }
     }
     Err(Error::Unavailable("the elections change each time they are looked at".to_owned()).into())
+}
+
+/// Reads an election key, and fails if a replica holds it. A replica's key has a lease; a migration's has none.
+async fn refuse_leader<K: Kv>(
+    kv: &K,
+    component: &'static str,
+    key: &str,
+    whose: &'static str,
+) -> Result<Option<KeyValue>, Refusal> {
+    match get(kv, key).await? {
+        Some(stored) if stored.lease != 0 => {
+            let identity = String::from_utf8_lossy(&stored.value).into_owned();
+            Err(Refusal::Leads { component, identity, whose })
+        }
+        stored => Ok(stored),
+    }
 }
 
 /// A migration that holds the elections.

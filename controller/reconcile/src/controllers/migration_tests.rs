@@ -142,8 +142,7 @@ async fn migrated_objects_keep_their_uids_and_pods_are_not_replaced() {
     let left = Range { key: "/registry/".into(), end: "/registry0".into(), limit: 0, revision: 0 };
     let left = kv.range(left).await.expect("now").items;
     let left: Vec<&str> = left.iter().map(|item| std::str::from_utf8(&item.key).expect("text")).collect();
-    assert_eq!(left[..2], ["/registry/_coord/election/controllers", "/registry/_coord/election/scheduler"]);
-    assert_eq!(left.len(), 5, "{left:?}");
+    assert_eq!(left.len(), 3, "only Kubernetes' objects are left: {left:?}");
 }
 
 #[tokio::test]
