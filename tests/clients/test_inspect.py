@@ -562,7 +562,7 @@ def test_the_page_shows_a_lived_in_cluster_also_with_two_members_down(tmp_path: 
 @needs_chromium
 def test_with_etcd_the_page_shows_what_etcd_knows_and_says_why_not_the_rest(tmp_path: Path, browser: Browser) -> None:
     with running(tmp_path, program=etcd_surface.ETCD / "etcd") as port, ui(port) as links:
-        assert all("it is etcd, or an older Mechi" in refusal(port, command) for command in ["du", "top"])
+        assert all("it is etcd, or this" in refusal(port, command) for command in ["du", "top"])
         mechictl(port, "put", "key", "old")
         browser.open(next(links))
         browser.shows("#members", "leader", "etcd 3.")

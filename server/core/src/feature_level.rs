@@ -1,6 +1,6 @@
 //! The feature level: the set of commands and formats that every member of the cluster understands, as a number.
 //!
-//! Each member announces the level that it supports; a member that announces nothing supports level 0. Once all members
+//! Each member announces the level that it supports; one that has yet to do so counts as level 0. Once all members
 //! support a higher level, the leader raises the cluster's level through the log.
 //!
 //! Before the level is raised, the new commands are refused, and each member can still go back to the older version.

@@ -14,7 +14,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mechi_core::apply::state::State;
 use mechi_core::auth::Caller;
-use mechi_core::feature_level;
 use mechi_core::outcome::Error;
 use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
@@ -113,14 +112,13 @@ impl MemberHandle {
 
     /// Checks that a quorum remains without member `id`, and makes the command that removes it.
     async fn removal_request(&self, id: u64) -> Result<Request, Error> {
-        if self.0.strict_changes {
-            let running = self.quorum_without(id).await?;
-            // The guarded command lets apply repeat the check, but older members do not know it.
-            if self.level().number >= feature_level::GUARDED_REMOVALS {
-                return Ok(Request::GuardedRemove(GuardedRemove { id, running }));
-            }
+        if !self.0.strict_changes {
+            return Ok(Request::MemberRemove(pb::MemberRemoveRequest { id }));
         }
-        Ok(Request::MemberRemove(pb::MemberRemoveRequest { id }))
+
+        // The guarded command lets apply repeat the check.
+        let running = self.quorum_without(id).await?;
+        Ok(Request::GuardedRemove(GuardedRemove { id, running }))
     }
 
     /// Returns a set of members that respond now, and that form a quorum without member `id`.

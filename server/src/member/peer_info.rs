@@ -17,11 +17,10 @@ pub const PATH: &str = "/mechi/cluster";
 /// a slash.
 pub const REACHED_PATH: &str = "/mechi/reached";
 
-/// A random number that distinguishes this process from other processes with the same member id. It is never 0, which
-/// stands for an older version.
-pub static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()) | 1);
+/// A random number that distinguishes this process from other processes with the same member id.
+pub static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
 
-/// A cluster, as one of its members knows it. Fields that an older version does not send are 0 or empty.
+/// A cluster, as one of its members knows it. Fields that another version does not send are 0 or empty.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterInfo {
@@ -73,12 +72,6 @@ impl ClusterInfo {
             predecessors: state.predecessors.iter().map(|predecessor| predecessor.cluster_id).collect(),
             is_unproven: state.is_unproven(),
         }
-    }
-
-    /// Whether the responding member may belong to the cluster `cluster_id`. An older version does not report its
-    /// cluster, and so may belong to any.
-    pub fn may_be_of(&self, cluster_id: u64) -> bool {
-        self.cluster_id == cluster_id || self.cluster_id == 0
     }
 
     /// Whether this cluster has replaced the one with `cluster_id`.

@@ -4,24 +4,24 @@
 //! clusters could accept writes. So only an answer counts. A failure proves nothing, not even a refused connection,
 //! which a firewall can cause. A member that does not answer may run, until the operator names it as lost.
 //!
-//! [`survey()`] uses ordinary HTTP requests, which need no member identity, and distinguishes every version of Mechi
-//! from etcd. A [`Census`] sorts the replies into members that are running and members that may be.
+//! [`survey()`] uses ordinary HTTP requests, which need no member identity, and distinguishes Mechi from etcd. A
+//! [`Census`] sorts the replies into members that are running and members that may be.
 
 use super::peer_client::{self, Failure};
-use super::peer_info::{ClusterInfo, Known, PATH, PROCESS};
+use super::peer_info::{ClusterInfo, PATH, PROCESS};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::peer::{self, Transport};
 use crate::tls::Tls;
 use futures_util::future::join_all;
 use mechi_proto::etcdserverpb as pb;
-use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::fmt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// A path that etcd serves on its peer URLs, but that no version of Mechi serves.
+/// A path that etcd serves on its peer URLs, but that Mechi does not.
 const ETCD_PATH: &str = "/raft/probing";
 
 /// The HTTP status for [`PATH`] while the responding process still waits to take over from etcd.
@@ -122,56 +122,38 @@ async fn late_lookup(url: &Url, mut deadline: watch::Receiver<Option<Instant>>) 
     }
 }
 
-/// Finds out what runs at `url`, with up to three requests.
+/// Finds out what runs at `url`, with up to two requests.
 async fn probe(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
     let unreadable = |error| Failure::Silent(format!("its response cannot be read: {error}"));
 
     let lacks_info_route = match peer_client::get(url, transport, PATH).await? {
-        (200, body) => return serde_json::from_slice(&body).map(Found::Member).map_err(unreadable),
+        (200, body) => {
+            let info: Box<ClusterInfo> = serde_json::from_slice(&body).map_err(unreadable)?;
+            return if info.member_id == 0 { Err(unknown_program()) } else { Ok(Found::Member(info)) };
+        }
         (STILL_ETCD_STATUS, _) => return Ok(Found::Etcd),
         (status, _) => status == 404,
     };
 
-    // Neither etcd nor Mechi's first release serves `PATH`, so a second request has to distinguish them.
     if lacks_info_route {
         let (status, _) = peer_client::get(url, transport, ETCD_PATH).await?;
-        if status == 200 {
-            return Ok(Found::Etcd);
-        }
+        return if status == 200 { Ok(Found::Etcd) } else { Err(unknown_program()) };
     }
 
-    // The process is either a member that is not open yet, or Mechi's first release. Both respond to etcd's `/members`.
-    let listed: Vec<Listed> = match peer_client::get(url, transport, "/members").await? {
+    // The process is a member that is not open yet.
+    let listed: Vec<IgnoredAny> = match peer_client::get(url, transport, "/members").await? {
         (200, body) => serde_json::from_slice(&body).map_err(unreadable)?,
         (503, _) => return Ok(Found::Loading),
         (status, body) => return Err(Failure::Silent(peer_client::unexpected(status, &body))),
     };
 
-    if listed.is_empty() {
-        Ok(Found::Blank)
-    } else if lacks_info_route {
-        let members = listed.into_iter().map(Known::from).collect();
-        Ok(Found::Member(Box::new(ClusterInfo { members, ..ClusterInfo::default() })))
-    } else {
-        // The member has finished loading between the two requests.
-        Ok(Found::Loading)
-    }
+    // A member with a list has finished loading between the two requests.
+    Ok(if listed.is_empty() { Found::Blank } else { Found::Loading })
 }
 
-/// A member in the response to `/members`.
-#[derive(Deserialize)]
-struct Listed {
-    id: u64,
-    #[serde(default, rename = "peerURLs")]
-    peer_urls: Vec<String>,
-    #[serde(default, rename = "clientURLs")]
-    client_urls: Vec<String>,
-}
-
-impl From<Listed> for Known {
-    fn from(Listed { id, peer_urls, client_urls }: Listed) -> Self {
-        Self { id, peer_urls, client_urls, ..Self::default() }
-    }
+/// The failure for a response that does not say which member runs there. The member counts as one that may run.
+fn unknown_program() -> Failure {
+    Failure::Silent(format!("it is not known what runs there; if it is an old Mechi, {}", peer::upgrade_advice()))
 }
 
 impl Reply {
@@ -238,8 +220,8 @@ impl<'a> Census<'a> {
                 Found::Loading => census.running.insert(reply.id, reply),
                 Found::Member(_) | Found::Etcd if !belongs(reply) => None,
                 // Members may have swapped addresses, so use the id in the response rather than the expected id.
-                Found::Member(info) if info.member_id != 0 => census.running.insert(info.member_id, reply),
-                Found::Member(_) | Found::Etcd => census.running.insert(reply.id, reply),
+                Found::Member(info) => census.running.insert(info.member_id, reply),
+                Found::Etcd => census.running.insert(reply.id, reply),
             };
         }
 
@@ -318,15 +300,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn etcd_and_members_of_every_version_and_phase_are_told_apart() {
+    async fn etcd_and_members_of_every_phase_are_told_apart() {
         let (missing, busy) = ("HTTP/1.1 404 No\r\n\r\n", "HTTP/1.1 503 No\r\n\r\n");
         assert!(matches!(found(&[missing, "HTTP/1.1 200 OK\r\n\r\n{}"]).await, Found::Etcd));
         assert!(matches!(found(&[busy, busy]).await, Found::Loading));
         assert!(matches!(found(&[busy, "HTTP/1.1 200 OK\r\n\r\n[]"]).await, Found::Blank));
-        let list = "HTTP/1.1 200 OK\r\n\r\n[{\"id\":7},{\"id\":8,\"clientURLs\":[\"http://b:1\"]}]";
-        let Found::Member(first_release) = found(&[missing, missing, list]).await else { panic!("a member") };
-        assert_eq!(first_release.members.iter().map(Known::has_taken_part).collect::<Vec<_>>(), [false, true]);
-        let second = "HTTP/1.1 200 OK\r\n\r\n{\"cluster_id\":9,\"founders\":[],\"members\":[]}";
-        assert!(matches!(found(&[second]).await, Found::Member(info) if info.cluster_id == 9));
+        let member = "HTTP/1.1 200 OK\r\n\r\n{\"cluster_id\":9,\"member_id\":7}";
+        assert!(matches!(found(&[member]).await, Found::Member(info) if info.cluster_id == 9));
+    }
+
+    #[tokio::test]
+    async fn a_member_that_does_not_name_itself_may_run_and_the_failure_names_the_way_to_upgrade() {
+        let (missing, nameless) = ("HTTP/1.1 404 No\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\n{\"cluster_id\":9}");
+        for responses in [&[missing, missing][..], &[nameless]] {
+            let Found::Failed(Failure::Silent(why)) = found(responses).await else { panic!("a failure") };
+            assert!(why.contains("install Mechi 0.4.0 on all members first"), "{why}");
+        }
     }
 }

@@ -19,6 +19,9 @@ use tonic::{Request, Status};
 /// ignore additions that they do not know.
 pub const PROTOCOL: u64 = 1;
 
+/// The oldest release that can be in one cluster with this version, as its major and minor number.
+pub const OLDEST_PEER: (u64, u64) = (0, 4);
+
 /// Every version uses these words when it refuses a caller from another cluster, so that the caller can recognize that
 /// refusal.
 pub(super) const OTHER_CLUSTER: &str = "belongs to cluster";
@@ -76,7 +79,7 @@ pub struct Hello {
 pub struct Caller {
     /// The member that calls.
     pub from: MemberId,
-    /// Its release, for display.
+    /// Its release.
     pub version: String,
     /// The lane of the call; it matters only for a stream of messages.
     pub lane: Lane,
@@ -234,6 +237,18 @@ impl History {
     }
 }
 
+/// What to do about a member that is older than [`OLDEST_PEER`].
+pub fn upgrade_advice() -> String {
+    let (major, minor) = OLDEST_PEER;
+    format!("install Mechi {major}.{minor}.0 on all members first, and only then a later version")
+}
+
+/// The major and minor number of a version such as `1.2.3`.
+fn release(version: &str) -> Option<(u64, u64)> {
+    let mut numbers = version.split('.');
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
 fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Option<&'a str> {
     metadata.get(key)?.to_str().ok()
 }
@@ -287,6 +302,10 @@ impl Hello {
         let own = self.own;
         let version = text(metadata, VERSION_KEY).unwrap_or("unknown").to_owned();
         let from = self.check_addressing(metadata, &version)?;
+        if release(&version).is_none_or(|release| release < OLDEST_PEER) {
+            let why = format!("member {from} runs version {version}, which is too old for member {own}");
+            return Err(Status::failed_precondition(format!("{why}: {}", upgrade_advice())));
+        }
 
         let urls = peer_urls(metadata);
         let member = match standing(from) {
@@ -301,8 +320,8 @@ impl Hello {
         };
 
         let lane = if text(metadata, LANE_KEY) == Some(Lane::Bulk.name()) { Lane::Bulk } else { Lane::Urgent };
-        // A caller that sends no feature level supports level 0.
-        let feature_level = text(metadata, LEVEL_KEY).and_then(|level| level.parse().ok()).unwrap_or_default();
+        let feature_level = text(metadata, LEVEL_KEY).and_then(|level| level.parse().ok());
+        let feature_level = feature_level.ok_or_else(|| self.lacks(LEVEL_KEY))?;
         Ok((member, Caller { from, version, lane, feature_level, urls }))
     }
 
@@ -311,10 +330,7 @@ impl Hello {
     fn check_addressing(&self, metadata: &MetadataMap, version: &str) -> Result<MemberId, Status> {
         let own = self.own;
         let refuse = |why: String| Status::failed_precondition(why);
-        let required = |key: &str, radix: u32| {
-            number(metadata, key, radix)
-                .ok_or_else(|| refuse(format!("the caller of member {own} does not say its {key}")))
-        };
+        let required = |key: &str, radix: u32| number(metadata, key, radix).ok_or_else(|| self.lacks(key));
 
         let protocol = required(PROTOCOL_KEY, 10)?;
         let from = MemberId(required(FROM_KEY, 16)?);
@@ -337,6 +353,10 @@ impl Hello {
             return Err(refuse(format!("member {from} means to reach member {to}, but this is member {own}")));
         }
         Ok(from)
+    }
+
+    fn lacks(&self, key: &str) -> Status {
+        Status::failed_precondition(format!("the caller of member {} does not say its {key}", self.own))
     }
 }
 
@@ -365,10 +385,25 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_names_no_feature_level_supports_0() {
-        let mut request = hello(0xa).request((), MemberId(0xb), Lane::Bulk);
-        request.metadata_mut().remove(LEVEL_KEY);
-        assert_eq!(hello(0xb).check(request.metadata(), member_a, refused).unwrap().1.feature_level, 0);
+    fn a_member_of_a_release_before_the_oldest_peer_is_refused_with_the_way_to_upgrade() {
+        let check = |version| {
+            let mut request = hello(0xa).request((), MemberId(0xb), Lane::Bulk);
+            request.metadata_mut().insert(VERSION_KEY, MetadataValue::from_static(version));
+            hello(0xb).check(request.metadata(), member_a, refused)
+        };
+
+        for version in ["0.3.9", "unknown"] {
+            let refusal = check(version).unwrap_err();
+            let why = format!(
+                "member a runs version {version}, which is too old for member b: install Mechi 0.4.0 on all members \
+                 first, and only then a later version"
+            );
+            assert_eq!((refusal.code(), refusal.message()), (tonic::Code::FailedPrecondition, why.as_str()));
+            assert_eq!(Removal::of(&refusal), None, "the caller must keep its data");
+        }
+        for version in ["0.4.0", "0.10.1", "1.0.0-rc.1"] {
+            assert_eq!(check(version).unwrap().1.version, version);
+        }
     }
 
     #[test]

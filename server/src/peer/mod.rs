@@ -39,7 +39,7 @@ mod timeouts;
 pub use dial::Transport;
 pub(crate) use dial::{Connection, host};
 pub use fence::Fence;
-pub use hello::{History, Lane, Removal};
+pub use hello::{History, Lane, Removal, upgrade_advice};
 pub use peers::{PeerStatus, Peers, PeersConfig};
 pub use timeouts::Timeouts;
 

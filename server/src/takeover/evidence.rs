@@ -63,7 +63,7 @@ pub(super) async fn compare_keys(own: &mut Standing, others: &[Standing], stoppe
             continue;
         }
 
-        let keys = committed_keys(other);
+        let keys = other.evidence.committed;
         let stopped = stopped.clone();
         let has_had = spawn_blocking(move || stopped.has_had(keys?)).await?;
         if has_had == Some(false) {
@@ -74,13 +74,6 @@ pub(super) async fn compare_keys(own: &mut Standing, others: &[Standing], stoppe
         own.evidence.compared.insert(log.state, has_had);
     }
     Ok(())
-}
-
-/// The revision and the content sum after a member's committed entries, if the member has published them.
-fn committed_keys(standing: &Standing) -> Option<(i64, u64)> {
-    // Version 0.2.0 publishes only the keys after its last entry.
-    let is_all_committed = standing.log.commit == standing.log.last_index();
-    standing.evidence.committed.or(is_all_committed.then_some(standing.log.keys))
 }
 
 /// Compares this member's items with those of each voter whose log is not newer. A voter is compared once it has

@@ -33,29 +33,21 @@ impl Fetch<'_> {
         let manifest_bytes = self.asker.file(self.url, &manifest_name).await?;
         let manifest = Manifest::decode(&manifest_bytes, &manifest_name)?;
 
-        // A peer of version 0.2.0 serves no list of records. Its chunks contain no compacted records, so the tally in
-        // its manifest can be used instead.
         let list_name = retained_file(state);
-        let list_bytes = self.asker.file(self.url, &list_name).await.ok();
-        let retained = list_bytes.as_deref().map(prepared::decode);
-        let tally = retained.as_deref().map_or(manifest.tally, prepared::tally);
-        ensure!(state_id(&manifest.meta, tally) == state, "{manifest_name} has another state");
+        let list_bytes = self.asker.file(self.url, &list_name).await?;
+        let retained = prepared::decode(&list_bytes);
+        ensure!(state_id(&manifest.meta, prepared::tally(&retained)) == state, "{manifest_name} has another state");
 
-        if let Some(retained) = &retained {
-            let wanted = Wanted { meta: &manifest.meta, retained };
-            if let Some(prefix) = block_in_place(|| self.converter.prefix_of(wanted))? {
-                let later: Vec<Chunk> =
-                    manifest.chunks.iter().copied().filter(|chunk| chunk.last > prefix.last).collect();
-                self.chunks(&later, progress).await?;
-                return block_in_place(|| self.converter.adopt(state, wanted, prefix.tombstones, &manifest));
-            }
+        let wanted = Wanted { meta: &manifest.meta, retained: &retained };
+        if let Some(prefix) = block_in_place(|| self.converter.prefix_of(wanted))? {
+            let later: Vec<Chunk> = manifest.chunks.iter().copied().filter(|chunk| chunk.last > prefix.last).collect();
+            self.chunks(&later, progress).await?;
+            return block_in_place(|| self.converter.adopt(state, wanted, prefix.tombstones, &manifest));
         }
 
         self.chunks(&manifest.chunks, progress).await?;
         let disk = &self.directory.disk;
-        if let Some(list_bytes) = &list_bytes {
-            disk::write_atomic(disk, &join(STATES, &list_name), list_bytes)?;
-        }
+        disk::write_atomic(disk, &join(STATES, &list_name), &list_bytes)?;
         Ok(disk::write_atomic(disk, &join(STATES, &manifest_name), &manifest_bytes)?)
     }
 

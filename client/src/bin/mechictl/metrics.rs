@@ -36,11 +36,8 @@ impl Metrics {
     /// The server's version: Mechi's version with its commit, or `etcd` and its version. The Status RPC cannot tell
     /// this, because Mechi reports an etcd version there.
     pub(crate) fn version(&self) -> Option<String> {
-        let go_version = self.info("etcd_server_go_version", "server_go_version")?;
         let version = match self.info("mechi_build_info", "version") {
             Some(version) => format!("{version}+{}", self.info("mechi_build_info", "commit")?),
-            // A server without a Go version is Mechi, and only its release 0.1.0 lacks `mechi_build_info`.
-            None if go_version == "none" => "0.1.0".to_owned(),
             None => format!("etcd {}", self.info("etcd_server_version", "server_version")?),
         };
         Some(shown(version.as_bytes()))
@@ -98,10 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mechi_without_build_info_is_the_first_release() {
-        let text = b"etcd_server_go_version{server_go_version=\"none\"} 1\netcd_server_id{server_id=\"a1\"} 1\n";
-        let metrics = Metrics::parse(text);
-        assert_eq!((metrics.member_id(), metrics.version()), (Some(0xa1), Some("0.1.0".into())));
+    fn a_page_without_metrics_has_no_version() {
         assert_eq!(Metrics::parse(b"404 page not found").version(), None);
     }
 

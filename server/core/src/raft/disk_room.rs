@@ -19,7 +19,7 @@
 //! all that the follower lacks fits into its reserves, the leader's heartbeats tell it that it is *needed*.
 //!
 //! The reports use the fields `reject_hint` and `index`, and heartbeats also use `reject`. raft ignores those fields in
-//! these messages. Older versions leave them 0, and count as having room. No report affects what is committed: a wrong
+//! these messages. A member that leaves them 0 counts as having room. No report affects what is committed: a wrong
 //! or lost one only delays or refuses writes.
 
 use super::Node;

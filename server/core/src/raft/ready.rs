@@ -202,7 +202,7 @@ fn take_messages(ready: &mut Ready, raw: &RawNode<Log>) -> Vec<Message> {
     let mut messages = ready.take_messages();
     messages.extend(ready.take_persisted_messages());
 
-    // raft does not use a heartbeat's `index` field, so it is free for this purpose, and older releases ignore it.
+    // raft does not use a heartbeat's `index` field, so it is free for this purpose.
     for message in &mut messages {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             message.index = replicated(raw);

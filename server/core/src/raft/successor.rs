@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 /// As the target of [`Node::transfer`], lets the leader choose its successor.
 pub(crate) const BEST_SUCCESSOR: MemberId = MemberId(raft::INVALID_ID);
 
-/// The priority in the messages of a member that avoids leadership. Members of older releases ignore it.
+/// The priority in the messages of a member that avoids leadership.
 const AVOIDING_PRIORITY: i64 = -1;
 
 /// What a member knows about the voters that could succeed it.

@@ -93,9 +93,7 @@ impl Bootstrap {
             return Attempt::Refused(refusal);
         };
 
-        // An older version reports neither its id nor whether it knows a leader, so we cannot wait for its leader.
-        let is_older_version = info.member_id == 0;
-        if !has_leader && !is_older_version {
+        if !has_leader {
             return Attempt::NoLeader;
         }
 
@@ -154,7 +152,7 @@ pub(super) async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<
         lists_this_member: bool,
     }
 
-    let infos: Vec<&ClusterInfo> = replies.iter().filter_map(Reply::info).filter(|info| info.cluster_id != 0).collect();
+    let infos: Vec<&ClusterInfo> = replies.iter().filter_map(Reply::info).collect();
 
     let mut candidates = Vec::new();
     for &info in &infos {

@@ -169,8 +169,8 @@ impl Bootstrap {
         let cluster = info.cluster_id;
         let url = &reply.url;
 
-        let may_be_own_cluster = info.may_be_of(self.identity.cluster_id);
-        let by_id = info.members.iter().find(|member| may_be_own_cluster && member.id == own);
+        let is_own_cluster = cluster == self.identity.cluster_id;
+        let by_id = info.members.iter().find(|member| is_own_cluster && member.id == own);
         let listed = match by_id {
             Some(known) => Some(known),
             None => info.member_at(&config.advertise_peer_urls).await,
@@ -209,7 +209,7 @@ impl Bootstrap {
 fn is_from_abandoned_cluster(config: &Config, info: &ClusterInfo, own: u64) -> bool {
     let is_named =
         |member: &Known| peer_probe::is_assumed_lost(config, member.id) || config.assumed_lost.contains(&member.name);
-    !info.may_be_of(own) && info.members.iter().any(|member| member.id == info.member_id && is_named(member))
+    info.cluster_id != own && info.members.iter().any(|member| member.id == info.member_id && is_named(member))
 }
 
 /// Refuses to found a cluster if a member of an existing cluster, the `caller`, expects one of its peers at this

@@ -68,10 +68,7 @@ impl Bootstrap {
     pub(crate) fn refuse_twin(&self, config: &Config, replies: &[Reply]) -> Result<()> {
         let own = self.identity.member_id;
         let is_twin = |reply: &&Reply| {
-            let Some(info) = reply.info() else { return false };
-            // An older version does not send its id, so assume that it is the member that is listed at its address.
-            let member_id = if info.member_id == 0 { reply.id } else { info.member_id };
-            info.cluster_id == self.identity.cluster_id && member_id == own
+            reply.info().is_some_and(|info| info.cluster_id == self.identity.cluster_id && info.member_id == own)
         };
 
         let Some(twin) = replies.iter().find(is_twin) else { return Ok(()) };

@@ -302,9 +302,7 @@ impl Bootstrap {
             census.unknown.clear();
 
             // Old members that have accepted no write since the recovery lose nothing when the fence stops them.
-            // An older version reports the revision 0, which proves nothing.
-            let has_no_newer_write =
-                |reply: &&Reply| reply.info().is_none_or(|info| (1..=old.revision).contains(&info.revision));
+            let has_no_newer_write = |reply: &&Reply| reply.info().is_none_or(|info| info.revision <= old.revision);
             if census.running.values().all(has_no_newer_write) {
                 return Ok(());
             }
@@ -355,12 +353,11 @@ impl Bootstrap {
     /// Whether the process that gave `reply` is a member of the predecessor `old`.
     fn is_of_predecessor(&self, old: &Predecessor, reply: &Reply) -> bool {
         match &reply.found {
-            // The predecessor's cluster id is unknown, so compare member ids instead. An older version reports 0 as its
-            // member id, and is assumed to match.
+            // The predecessor's cluster id is unknown, so compare member ids instead.
             Found::Member(info) if old.cluster_id == 0 => {
-                info.cluster_id != self.identity.cluster_id && (info.member_id == reply.id || info.member_id == 0)
+                info.cluster_id != self.identity.cluster_id && info.member_id == reply.id
             }
-            Found::Member(info) => info.may_be_of(old.cluster_id),
+            Found::Member(info) => info.cluster_id == old.cluster_id,
             // The process is an etcd, which can be the predecessor only if the data was imported.
             _ => old.is_imported,
         }

@@ -32,7 +32,7 @@ impl Stopped {
         refuse_second_recovery(config, cluster, &replies)?;
 
         let mut census = Census::of(&replies, |reply| {
-            reply.info().is_some_and(|info| info.may_be_of(cluster) && !state.was_founded_apart(info.founding))
+            reply.info().is_some_and(|info| info.cluster_id == cluster && !state.was_founded_apart(info.founding))
         });
         // Another process at a member's URL says nothing about that member, whose volume may only be unmounted.
         for reply in &replies {

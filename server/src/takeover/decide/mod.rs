@@ -31,7 +31,7 @@ pub(super) struct Standing {
 }
 
 /// The results of comparing a member's data with that of the other members. Keys are compared separately from *items*:
-/// users, roles, leases and alarms. A member of version 0.2.0 publishes no evidence, and is treated as confirmed.
+/// users, roles, leases and alarms.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Evidence {
     /// True until the member's keys and items are confirmed. The log of a doubtful member is never chosen.

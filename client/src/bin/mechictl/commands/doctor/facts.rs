@@ -145,7 +145,7 @@ fn clocks(survey: &Survey) -> String {
     let without_clock = answering.iter().filter(|visit| visit.clock_offset_seconds().is_none());
     let without_clock = Vec::from_iter(without_clock.map(|visit| survey.name_at(visit)));
     if !without_clock.is_empty() {
-        return format!("unknown for {}: only Mechi after 0.3.0 tells its time", listed(&without_clock));
+        return format!("unknown for {}: only Mechi's metrics tell a member's time", listed(&without_clock));
     }
 
     let offsets = answering.iter().filter_map(|visit| visit.clock_offset_seconds());

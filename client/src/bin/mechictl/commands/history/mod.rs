@@ -49,11 +49,9 @@ async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
         Err(error) => return Err(Exit::new(ERROR, session.report(&error))),
     };
 
-    // The response above does not say whether older changes were compacted, so ask separately. Ignore a failure, since
-    // older members do not support this call.
-    if let Ok(page) = session.client.revisions(Keys::one(key), 0).await {
-        note_compaction(page.compact_revision);
-    }
+    // The response above does not say whether older changes were compacted, so ask separately.
+    let page = session.client.revisions(Keys::one(key), 0).await;
+    note_compaction(page.map_err(|error| Exit::new(ERROR, session.report(&error)))?.compact_revision);
 
     changes.retain(|change| until(call).is_none_or(|until| change.revision <= until));
     changes.drain(..changes.len().saturating_sub(limit));

@@ -32,7 +32,7 @@ fn why_unanswered(what: &str, error: &Error) -> String {
     // Call this even if its message is not used: it also records the error for the diagnosis after a failed command.
     let default_message = etcdctl_message(error);
     if error.kind() == Kind::Unimplemented {
-        return format!("this server does not know {what}: it is etcd, or an older Mechi, or this is no client URL");
+        return format!("this server does not know {what}: it is etcd, or this is no client URL");
     }
 
     match error {

@@ -45,8 +45,8 @@ pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
         return is_full > 0.0;
     }
 
-    // Releases up to 0.3.0 lack that metric. A full disk shows as NOSPACE only in the member's own status, whereas the
-    // quota's alarm is replicated. So the disk is full if an up-to-date member does not see the alarm.
+    // The member's metrics may be out of reach. A full disk shows as NOSPACE only in the member's own status, whereas
+    // the quota's alarm is replicated. So the disk is full if an up-to-date member does not see the alarm.
     let has_alarm = |seen_by: &Visit| visit.id().is_some_and(|id| seen_by.alarmed("NOSPACE").contains(&id));
     let is_current = |other: &&Visit| other.applied_index() >= visit.applied_index();
     !visit.is_etcd() && has_alarm(visit) && !survey.answering().into_iter().filter(is_current).all(has_alarm)
@@ -199,7 +199,7 @@ fn is_report_partial(survey: &Survey) -> bool {
     }
 }
 
-/// Why the space report has failed. `None` also for etcd and older members, which have no such report.
+/// Why the space report has failed. `None` also for etcd, which has no such report.
 fn report_error(survey: &Survey) -> Option<&Error> {
     let error = survey.space.as_ref()?.as_ref().err()?;
     (error.kind() != Kind::Unimplemented).then_some(error)
