@@ -161,7 +161,7 @@ fetch_cyclonedx() {
 
 fetch_release() { # fetch_release COMMIT
   git -C "$top" archive "$1" | tar xm
-  # One profile lets the releases share the builds of their dependencies. Optimising takes longer than their tests run.
+  # Optimising takes longer than the release's tests run.
   sed -i '/^\[profile\./,$d' Cargo.toml
   printf '%s\n' '[profile.dev]' 'debug = false' package.{bcrypt,blowfish,crc32fast}'.opt-level = 3' >>Cargo.toml
   cargo build --locked -p mechi-server --bin mechi --target-dir "$tmp/releases"
@@ -220,12 +220,9 @@ want python 'bin/python etcd3-0.12.0' fetch_python
 want cyclonedx-11.14.0 cyclonedx/__init__.py fetch_cyclonedx 11.14.0
 want etcd-3.7.5 'etcd etcdctl etcdutl' fetch_etcd_3_7
 if [ "${1:-}" = long ]; then want conformance-1.34.3 e2e.test fetch_conformance 34.3; fi
-# Without the history, the tests of an upgrade report that they lack these programs.
-releases=(891b699 22d1609 9e4e45b3)
-if [ "${1:-}" = long ]; then releases+=(f07bdbdd 69c1b31d); fi
-for release in "${releases[@]}"; do
-  if git cat-file -e "$release" 2>/dev/null; then want "mechi-$release" '' fetch_release "$release"; fi
-done
+# Without the history, the tests of an upgrade report that they lack the last release.
+release=9e4e45b3
+if git cat-file -e $release 2>/dev/null; then want mechi-$release '' fetch_release $release; fi
 
 name=
 finish() {

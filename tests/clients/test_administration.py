@@ -11,8 +11,10 @@ import pytest
 from etcd3 import etcdrpc
 
 import etcd_surface
-from conftest import PROGRAMS, WAIT_SECONDS, eventually, post, reserve_port, running
+from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, eventually, needs, post, reserve_port, running
 from metrics_workload import peer_flags
+
+RELEASED = ORACLES / "mechi-9e4e45b3"
 
 # Of the password "two".
 HASH = b64encode(b"$2b$04$MKMGOefY1hTEZR1UE0kqHe8y9aKybFCkQlonJZ9H5q5uYmQIrgr2q").decode()
@@ -35,10 +37,9 @@ def call(port: int, rpc: str, token: str = "", **request: object) -> dict[str, A
 def test_each_change_of_the_members_returns_the_new_list(tmp_path: Path) -> None:
     own, wrong, other = (f"http://127.0.0.1:{reserve_port()}" for _ in range(3))
     with running(tmp_path, *peer_flags(own), "--max-learners=2") as port:
-        eventually("the feature level", lambda: "header" in attempt(port, "Downgrade", version="0"))
+        eventually("the feature level", lambda: "header" in attempt(port, "RoleAdd", name="probe"))
         first, second, third = (attempt(port, "MemberAdd", peerURLs=[f"unix://{n}:1"], isLearner=True) for n in "abc")
         assert first["member"]["isLearner"] and len(second["members"]) == 3 and "too many learner" in third["error"]
-        assert "members were added" in attempt(port, "Downgrade", version="0")["error"]
         assert call(port, "MemberRemove", ID=second["member"]["ID"])["members"] == first["members"]
         for url in [wrong, other]:
             updated = call(port, "MemberUpdate", ID=first["member"]["ID"], peerURLs=[url])
@@ -80,18 +81,23 @@ def test_each_part_of_a_snapshot_counts_the_remaining_bytes(tmp_path: Path) -> N
     assert first["version"] == "3.7.0"
 
 
-def test_the_status_shows_a_downgrade_from_its_start_until_it_is_cancelled(tmp_path: Path) -> None:
-    with running(tmp_path) as port:
+@needs(RELEASED.name)
+def test_the_status_shows_a_downgrade_until_it_is_cancelled(tmp_path: Path) -> None:
+    # No target is valid for this version, so the last release enables the downgrade.
+    with running(tmp_path, "--data-dir=data", program=RELEASED) as port:
+        eventually("the feature level", lambda: "header" in attempt(port, "Downgrade", action="VALIDATE", version="6"))
+        call(port, "Downgrade", action="ENABLE", version="6")
 
-        def is_enabled() -> bool:
-            return call(port, "Status")["downgradeInfo"].get("enabled", False)
+    with running(tmp_path, "--data-dir=data") as port:
+        assert "in progress" in attempt(port, "Downgrade", action="ENABLE", version="6")["error"]
+        assert call(port, "Status")["downgradeInfo"] == {"enabled": True, "targetVersion": "6"}
 
-        eventually("the feature level", lambda: "header" in attempt(port, "Downgrade", action="VALIDATE", version="0"))
-        assert not is_enabled()
-        call(port, "Downgrade", action="ENABLE", version="0")
-        eventually("the downgrade is enabled", is_enabled)
-        call(port, "Downgrade", action="CANCEL")
-        eventually("the downgrade is cancelled", lambda: not is_enabled())
+        assert call(port, "Downgrade", action="CANCEL")["version"] == "6"
+        assert not call(port, "Status")["downgradeInfo"]
+        assert "no inflight downgrade job" in attempt(port, "Downgrade", action="CANCEL")["error"]
+        for action, level in [("VALIDATE", "6"), ("ENABLE", "6"), ("ENABLE", "7")]:
+            refusal = attempt(port, "Downgrade", action=action, version=level)["error"]
+            assert refusal == "etcdserver: invalid downgrade target version"
 
 
 def test_the_chunks_of_a_range_stream_hold_the_keys_of_a_range(tmp_path: Path) -> None:

@@ -91,7 +91,6 @@ def test_bad_rules_are_refused_with_their_reason(tmp_path: Path) -> None:
             ("propose --apply=yes", "report or enforce"),
         ]:
             refused(port, f"quota {line}", why)
-        refused(port, "downgrade validate 6", "it has quota rules")
         assert list(rules(port)) == ["/a/"]
 
 

@@ -20,8 +20,6 @@ FETCHED = [
     "etcd-client-0.21.1",
     "etcdctl-3.4",
     "kubectl-1.37",
-    "mechi-22d1609",
-    "mechi-891b699",
     "mechi-9e4e45b3",
     "postgresql",
     "prometheus",

@@ -11,6 +11,9 @@ use mechi_proto::mechipb::command::Request;
 /// The level that this version supports.
 pub const LEVEL: u32 = 7;
 
+/// The level of the last release, which is the lowest that a new downgrade can go to. Stored entries may go lower.
+pub const DOWNGRADE_TARGET_MIN: u32 = 7;
+
 /// The first level with users and roles.
 pub const USERS: u32 = 1;
 

@@ -1,7 +1,6 @@
-//! Whether the cluster can be downgraded, and how far this member has prepared for it.
+//! The cluster's feature level, and how far this member has prepared for a downgrade.
 
 use super::handle::MemberHandle;
-use mechi_core::apply::levels;
 use mechi_core::effect::RoleKind;
 use mechi_core::feature_level;
 use mechi_core::input::Input;
@@ -57,16 +56,5 @@ impl MemberHandle {
                 }
             }
         }
-    }
-
-    /// Returns the reason why a version that supports only feature `level` could not run this cluster, if there is one.
-    pub fn downgrade_obstacle(&self, level: u32) -> Option<&'static str> {
-        let state = self.0.reads.state.read();
-        if let Some(obstacle) = levels::obstacle(&state, level) {
-            return Some(obstacle);
-        }
-
-        let has_grown = state.members.keys().any(|id| !self.0.founders.contains(id));
-        if has_grown && level < feature_level::MEMBERSHIP { Some("members were added") } else { None }
     }
 }

@@ -58,9 +58,10 @@ pub fn minio() -> PathBuf {
     fetched_program("minio-2025.01.20/minio")
 }
 
-/// The released version of Mechi at `commit`. If it was not built because the repository's history is missing, records
-/// a [`skip`] and returns `None`.
-pub fn released_mechi(commit: &str) -> Option<PathBuf> {
+/// The `mechi` of the last release. If it was not built because the repository's history is missing, records a [`skip`]
+/// and returns `None`.
+pub fn released_mechi() -> Option<PathBuf> {
+    let commit = "9e4e45b3";
     let path = dir().join(format!("mechi-{commit}"));
     if !path.exists() {
         skip(&format!("no build of {commit}: the repository's history is missing"));

@@ -79,7 +79,7 @@ pub enum Procedure {
     TakeOver,
     /// The operator meets an outage, and overrides no refusal; it is a whole sequence.
     Outage(outage::Outage),
-    /// A cluster of 0.2.0 is upgraded and downgraded; only at the beginning of a sequence with backups.
+    /// A cluster of the last release is upgraded and downgraded; only at the beginning of a sequence with backups.
     Upgrade,
     /// The script of this name in [`manual::SCRIPTS`]; it has no slip.
     Manual(&'static str),

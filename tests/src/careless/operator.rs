@@ -34,9 +34,9 @@ pub(super) struct Operator {
 impl Operator {
     pub(super) fn new(plan: &Plan, program: &Path) -> Result<Self> {
         let mut site = Site::secured(MACHINES, plan.conditions, program)?;
-        // etcd and earlier releases replicate a request only within their own limit, and delete foreign files.
-        let is_this_build = !matches!(plan.steps[0].0, Procedure::Import | Procedure::Upgrade);
-        site.limits = is_this_build.then(|| Rng::new(plan.seed.rotate_left(32)));
+        // etcd replicates a request only within its own limit, and deletes foreign files.
+        let is_mechi = plan.steps[0].0 != Procedure::Import;
+        site.limits = is_mechi.then(|| Rng::new(plan.seed.rotate_left(32)));
         let (judge, members, typed, litter) = Default::default();
         Ok(Self { site, judge, rng: Rng::new(!plan.seed), members, typed, litter, named: MACHINES })
     }

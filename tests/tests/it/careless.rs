@@ -121,7 +121,7 @@ mod long {
     const SEQUENCES_MAX: usize = 60;
 
     #[test]
-    fn a_cluster_of_0_2_0_with_tls_users_and_backups_is_upgraded_and_downgraded_under_load() {
+    fn a_released_cluster_with_tls_users_and_backups_is_upgraded_and_downgraded_under_load() {
         let conditions = Conditions { has_backups: true, ..Conditions::default() };
         let steps = vec![(Procedure::Upgrade, Slip::None)];
         super::have_no_violation(vec![Plan { seed: 0, members: 3, is_grown: false, conditions, steps }]);

@@ -37,9 +37,9 @@ pub(super) fn raise(state: &mut State, level: u32, out: &mut Outcomes) -> Answer
 ///
 /// # Errors
 ///
-/// [`Error::NotCapable`] if `level` is not lower than the present one, or if the state has an [`obstacle`].
+/// [`Error::NotCapable`] if `level` is not lower than the present one, or if the state has an obstacle.
 pub(super) fn lower(state: &mut State, level: u32, index: Index, out: &mut Outcomes) -> Result<Response, Error> {
-    if level >= state.feature_level || obstacle(state, level).is_some() {
+    if level >= state.feature_level || has_obstacle(state, level) {
         return Err(Error::NotCapable);
     }
 
@@ -58,23 +58,20 @@ pub(super) fn lower(state: &mut State, level: u32, index: Index, out: &mut Outco
     Ok(Response::Internal)
 }
 
-/// Describes a part of the state that a version with this `level` would lose, if there is one.
-pub fn obstacle(state: &State, level: u32) -> Option<&'static str> {
+/// Whether a version with this `level` would lose a part of the state.
+///
+/// The cases below [`feature_level::DOWNGRADE_TARGET_MIN`] let a stored entry have the outcome that it first had.
+fn has_obstacle(state: &State, level: u32) -> bool {
     let has_users_or_roles = !state.auth.users().is_empty() || !state.auth.roles().is_empty();
+    let has_changed_members = !state.members_removed.is_empty() || state.begins_at != 0;
 
-    if level < feature_level::USERS && has_users_or_roles {
-        Some("it has users or roles")
-    } else if level < feature_level::MEMBERSHIP && !state.members_removed.is_empty() {
-        Some("members were removed")
-    } else if level < feature_level::MEMBERSHIP && state.begins_at != 0 {
-        Some("it was imported, restored or recovered")
-    } else if level < feature_level::JOIN_TOKENS && !state.join_tokens.is_empty() {
-        Some("it has join tokens")
-    } else if level < feature_level::QUOTA_RULES && !state.quotas.is_empty() {
-        Some("it has quota rules, which `mechictl quota delete` removes")
-    } else {
-        None
-    }
+    let features = [
+        (feature_level::USERS, has_users_or_roles),
+        (feature_level::MEMBERSHIP, has_changed_members),
+        (feature_level::JOIN_TOKENS, !state.join_tokens.is_empty()),
+        (feature_level::QUOTA_RULES, !state.quotas.is_empty()),
+    ];
+    features.into_iter().any(|(needed, is_used)| is_used && level < needed)
 }
 
 /// Whether a request needs a higher level than the cluster has after a downgrade. This happens if the request was

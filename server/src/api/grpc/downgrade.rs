@@ -6,7 +6,6 @@ use super::session::Session;
 use super::status::{Code, Status};
 use crate::member::handle::MemberHandle;
 use mechi_core::feature_level;
-use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction};
 use mechi_proto::mechipb::{Downgrade, FeatureLevel, command::Request};
 
@@ -44,23 +43,14 @@ fn check_target(member: &MemberHandle, version: &str) -> Result<u32, Status> {
     if current.is_lowered {
         return Err(failed_precondition("cluster has a downgrade job in progress"));
     }
-    if current.number < feature_level::DOWNGRADE {
-        return Err(Error::NotCapable.into());
-    }
 
-    let level = match version.parse::<u32>() {
-        Ok(level) if level < current.number => level,
-        _ => return Err(invalid_target(version)),
-    };
-    match member.downgrade_obstacle(level) {
-        Some(obstacle) => {
-            Err(failed_precondition(&format!("the cluster cannot go to feature level {level}: {obstacle}")))
-        }
-        None => Ok(level),
+    match version.parse::<u32>() {
+        Ok(level) if level >= feature_level::DOWNGRADE_TARGET_MIN && level < current.number => Ok(level),
+        _ => Err(invalid_target(version)),
     }
 }
 
-/// The error for a `version` that is not a lower level. The texts are etcd's, because clientv3 matches on them.
+/// The error for a `version` that is no valid target. The texts are etcd's, because clientv3 matches on them.
 fn invalid_target(version: &str) -> Status {
     let is_well_formed = version.split('.').all(|part| part.parse::<u64>().is_ok());
     let text =

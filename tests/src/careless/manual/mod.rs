@@ -87,7 +87,7 @@ pub static SCRIPTS: &[Script] = &[
         ],
     ),
     script("flags", 1..=5, service::add_flags, &["logs.md#rotate-log-files", "logs.md#traces", "space.md#compaction"]),
-    script("upgrade", 1..=5, service::upgrade, &["upgrade.md", "restart.md", "upgrade.md#downgrade"]),
+    script("upgrade", 1..=5, service::upgrade, &["upgrade.md", "restart.md"]),
     script("move WAL", 1..=5, service::move_wal, &["slow-disk.md"]),
     script("quota rules", 1..=5, service::limit_prefix, &["quotas.md", "quotas.md#kubernetes"]),
     script("NOSPACE", 1..=5, service::exceed_quota, &["space.md#nospace"]),

@@ -1,4 +1,4 @@
-//! Takes a cluster of 0.2.0 to this version, back, and forward again, with the commands of upgrade.md.
+//! Takes a cluster of the last release to this version, back, and forward again, with the commands of upgrade.md.
 
 use crate::careless::operator::Operator;
 use crate::careless::site::MUST_MAX;
@@ -6,20 +6,18 @@ use anyhow::{Context, Result, ensure};
 use mechi_harness::{oracle, wait};
 use std::path::{Path, PathBuf};
 
-/// The newest release with a lower feature level, which a downgrade needs: its commit and its version.
-const RELEASE: (&str, &str) = ("f07bdbdd", "0.2.0");
+/// The version of the last release.
+const RELEASE: &str = "0.4.0";
 
 /// The release has logged this on a busy machine. Its errors are not under test.
 const SLOW_STOP: &str = "the stop took longer than";
 
-const DOWNGRADE: &str = "upgrade.md#downgrade";
-
 fn released() -> Result<PathBuf> {
-    oracle::released_mechi(RELEASE.0).context("no verdict: 0.2.0 is not built")
+    oracle::released_mechi().context("no verdict: the last release is not built")
 }
 
 impl Operator {
-    /// Lets all units start 0.2.0.
+    /// Lets all units start the last release.
     pub(in crate::careless) fn install_release(&mut self) -> Result<()> {
         let program = released()?;
         self.site.machines.iter_mut().for_each(|machine| machine.program.clone_from(&program));
@@ -31,11 +29,7 @@ impl Operator {
         let (new, via) = (self.site.program.clone(), self.any());
         self.roll(&new, env!("CARGO_PKG_VERSION"), &[SLOW_STOP])?;
         self.shell(via, "mechictl backup verify backups")?;
-        // The feature level rises a moment after the last restart.
-        wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, ..1, via, &[])).context("O9: no new level")?;
-        self.run_some(DOWNGRADE, 1..2, via, &[])?;
-        wait::blocking_within(MUST_MAX, || self.run_some(DOWNGRADE, 2.., via, &[])).context("O9: no downgrade")?;
-        self.roll(&released()?, RELEASE.1, &[])?;
+        self.roll(&released()?, RELEASE, &[])?;
         self.roll(&new, env!("CARGO_PKG_VERSION"), &[SLOW_STOP])
     }
 

@@ -54,15 +54,11 @@ pub(super) fn add_flags(operator: &mut Operator) -> Result<()> {
 }
 
 pub(super) fn upgrade(operator: &mut Operator) -> Result<()> {
-    const DOWNGRADE: &str = "upgrade.md#downgrade";
     for n in operator.machines() {
         operator.run("upgrade.md", n, &[])?;
         operator.run("restart.md", n, &[("curl", "curl -sf")])?;
     }
-    let via = operator.any();
-    operator.run_some(DOWNGRADE, ..2, via, &[])?;
-    wait::blocking_within(MUST_MAX, || operator.run_some(DOWNGRADE, 2.., via, &[])).context("O9: no downgrade")?;
-    operator.shell(via, "mechictl downgrade cancel").map(drop)
+    Ok(())
 }
 
 pub(super) fn move_wal(operator: &mut Operator) -> Result<()> {

@@ -31,15 +31,22 @@ async fn an_absent_directory_is_not_created_and_a_long_absence_leaves_a_gap() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_downgrade_is_ready_only_after_a_new_full_copy_and_leaves_no_gap() {
+    let Some(released) = oracle::released_mechi() else { return };
     let source = Source::new();
-    let (server, mut client) = source.member(&[]).await;
+    let (mut server, mut client) = source.member(&[]).await;
     server.log_with("all members support this feature level");
     source.proven(1).await;
     let first = source.proven(client.put("before", "1").await.expect("put")).await;
-    let downgrade = |line: &str| server.mechictl(&format!("downgrade {line}"));
     fs::rename(&source.location, source.path("away")).expect("ours");
-    downgrade("enable 6").ok();
-    until("the data is rewritten", async || server.log().matches("saved snapshot").count() >= 2).await;
+
+    // No target is valid for this version, so the last release enables the downgrade.
+    server.swap(&released);
+    server.wait_ready().expect("the last release serves");
+    server.mechictl("downgrade enable 6").ok();
+    server.swap(&oracle::mechi());
+    server.wait_ready().expect("this version serves");
+    let mut client = server.client().await;
+    let downgrade = |line: &str| server.mechictl(&format!("downgrade {line}"));
     downgrade("status").fails_with("not all members are ready");
 
     fs::rename(source.path("away"), &source.location).expect("ours");

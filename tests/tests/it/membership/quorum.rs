@@ -123,10 +123,9 @@ fn a_wrong_url_in_an_update_does_not_keep_two_members_apart_after_a_restart() {
 }
 
 #[test]
-fn a_downgrade_is_not_ready_while_a_listed_member_cannot_be_asked() {
+fn downgrade_status_fails_while_a_listed_member_has_not_started() {
     let mut site = site(1);
     site.machines[0].server.log_with("all members support this feature level");
     site.add(0, 1).ok();
-    site.mechictl(0, &["downgrade", "enable", "4"]).ok();
     site.mechictl(0, &["downgrade", "status"]).fails_with("it has not started");
 }

@@ -164,26 +164,6 @@ async fn after_a_restart_of_etcd_or_a_restore_with_the_same_ids_all_files_are_re
     site.members[0].log_with("does not have the preparation's entry");
 }
 
-mod long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_preparation_of_0_3_0_is_compared_record_by_record_and_used() {
-        let Some(released) = oracle::released_mechi("69c1b31d") else { return };
-        let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
-        fill(&site).await;
-        let member = &site.members[0];
-        command::output(Command::new(released).arg("prepare").arg(save(member)).args(member.arguments())).ok();
-        age(&site, 0, "k1").await;
-
-        let before = site.facts(0).await;
-        site.run_mechi(0);
-        assert_eq!(site.facts(0).await, before);
-        site.members[0].log_with(USED);
-        [ANCHORED, SET_ASIDE].into_iter().for_each(|text| site.members[0].never_logged(text));
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_start_refuses_is_refused_by_the_rehearsal_and_by_mechi_config_in_the_same_words() {
     let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;

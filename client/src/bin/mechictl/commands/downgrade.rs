@@ -21,7 +21,7 @@ pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), 
     let request = DowngradeRequest { action: action.into(), version };
     let response = session.ask(session.client.downgrade(request)).await.map_err(|mut why| {
         if why.contains("downgrade target version") {
-            why.push_str(" (for Mechi: a feature level below the cluster's)");
+            why.push_str(" (for Mechi: the last release's feature level, if it is below the cluster's)");
         }
         Exit::new(ERROR, why)
     })?;

@@ -277,14 +277,14 @@ mod long {
 
     #[test]
     fn older_member() {
-        if oracle::released_mechi("9e4e45b3").is_some() {
+        if oracle::released_mechi().is_some() {
             stage_and_end(&[OLDER_MEMBER]);
         }
     }
 
     #[test]
     fn a_lost_quorum_is_named_on_etcd_and_on_0_4_0() {
-        let Some(released) = oracle::released_mechi("9e4e45b3") else { return };
+        let Some(released) = oracle::released_mechi() else { return };
 
         for (kind, program, unit) in
             [(Kind::Etcd, oracle::newest(Kind::Etcd), "etcd"), (Kind::Mechi, released, "mechi")]

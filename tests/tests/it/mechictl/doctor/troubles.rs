@@ -113,7 +113,7 @@ pub(super) const UNSTARTED_MEMBER: Trouble = Trouble {
 pub(super) const OLDER_MEMBER: Trouble = Trouble {
     cause: "versions",
     words: "different versions",
-    stage: |site| site.cluster.members[2].swap(&oracle::released_mechi("9e4e45b3").expect("the test has checked")),
+    stage: |site| site.cluster.members[2].swap(&oracle::released_mechi().expect("the test has checked")),
     end: |site, finding| {
         assert_advises(finding, "Finish the upgrade");
         site.cluster.members[2].swap(&oracle::mechi());
