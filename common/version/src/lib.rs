@@ -12,7 +12,7 @@ use std::process::Command;
 /// Characters of a commit's hash that are shown.
 const HASH_CHARS: usize = 7;
 
-/// Expands to a `&'static str` such as `0.2.0+1a2b3c4`: the calling package's version, and its commit.
+/// Expands to a `&'static str` such as `1.2.3+1a2b3c4`: the calling package's version, and its commit.
 ///
 /// The commit is the first of: the variable `MECHI_COMMIT`, the commit that `cargo package` has recorded, git's `HEAD`,
 /// and `unknown`. Uncommitted changes do not show.

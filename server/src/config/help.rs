@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 /// This program's own version.
 #[derive(Clone, Copy, Debug)]
 pub struct Build {
-    /// Such as `0.2.0`.
+    /// Such as `1.2.3`.
     pub version: &'static str,
     /// The abbreviated hash.
     pub commit: &'static str,

@@ -203,7 +203,6 @@ pub static FLAGS: &[Flag] = &[
     flag(Logging, "log-format", Choice(&["json", "console"]), "json", Acts, "Log format: 'json' or 'console'."),
     flag(Logging, "enable-log-rotation", Bool, "false", Acts, "Rotate the log file when it is full; needs exactly one file in log-outputs."),
     flag(Logging, "log-rotation-config-json", Text, r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, Acts, "When a log file is full (maxsize, in MB), and how many old ones are kept for how many days."),
-    flag(Logging, "disable-log-sampling", Bool, "false", Inert, "Write every log line; Mechi always does."),
     flag(Logging, "warning-unary-request-duration", Duration, "300ms", Acts, "Duration above which a request is logged as slow."),
     flag(Logging, "warning-apply-duration", Duration, "100ms", Inert, "Warn about applies that take longer."),
 

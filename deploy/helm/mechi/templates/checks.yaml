@@ -44,9 +44,9 @@
 {{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items -}}
   {{- $application := dig "metadata" "labels" "app.kubernetes.io/name" "" . -}}
   {{- $isReleased := eq (dig "metadata" "labels" "app.kubernetes.io/instance" "" .) $.Release.Name -}}
-  {{- /* A parent chart may have this one several times. Version 0.2.0 had one name, and no annotation. */ -}}
+  {{- /* A parent chart may have this one several times. */ -}}
   {{- $place := dig "metadata" "annotations" "mechi.dev/chart" "" . -}}
-  {{- $isHere := ternary (eq $application "mechi") (eq $place $.Template.BasePath) (empty $place) -}}
+  {{- $isHere := eq $place $.Template.BasePath -}}
   {{- if and $isReleased (or $isHere (eq $application $wantedName)) (dig "data" "members" "" .) -}}
     {{- if ne $application $wantedName -}}
       {{- $rule := "nameOverride cannot change after the installation" -}}

@@ -1,5 +1,4 @@
-{{- /* With --reuse-values, an upgrade from version 0.2.0 has none of these defaults. */ -}}
-{{- $policy := .Values.networkPolicy | default dict -}}
+{{- $policy := .Values.networkPolicy -}}
 {{- if $policy.enabled -}}
 {{- range list "clients" "metrics" -}}
   {{- if kindIs "invalid" (index $policy .) -}}

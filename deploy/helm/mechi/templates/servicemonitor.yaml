@@ -1,5 +1,4 @@
-{{- /* With --reuse-values, an upgrade from version 0.2.0 has none of these defaults. */ -}}
-{{- $monitor := .Values.serviceMonitor | default dict -}}
+{{- $monitor := .Values.serviceMonitor -}}
 {{- if $monitor.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor

@@ -126,8 +126,6 @@ fn the_help_begins_with_the_commands_that_find_trouble_and_abbreviations_keep_th
     let first = Vec::from_iter(commands.lines().skip(1).take(4).filter_map(|line| line.split_whitespace().next()));
     assert_eq!(first, ["doctor", "ui", "top", "du"]);
     assert!(commands.contains("  Get data back\n    undo "), "{help}");
-
-    assert!(mechictl("do status --help").contains("downgrade status - "));
 }
 
 #[test]

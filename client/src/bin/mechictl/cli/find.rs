@@ -46,17 +46,11 @@ fn subcommand(parent: &'static Command, name: &[u8]) -> Option<&'static Command>
     matches.next().is_none().then_some(first)
 }
 
-/// Whether `prefix` may stand for the command. A newer command does not match the abbreviations of an older command,
-/// because they would become ambiguous and break scripts.
+/// Whether `prefix` may stand for the command. Scripts for etcdctl 3.5, which has no `completion`, abbreviate
+/// `compaction`, and would break if their abbreviations became ambiguous.
 fn abbreviates(prefix: &[u8], command: &Command) -> bool {
-    let means_older_command = match command.name {
-        // Scripts for etcdctl 3.5, which has no `completion`, abbreviate `compaction`.
-        "completion" => b"compaction".starts_with(prefix),
-        // `do` meant `downgrade` before there was `doctor`.
-        "doctor" => prefix == b"do",
-        _ => false,
-    };
-    command.name.as_bytes().starts_with(prefix) && !means_older_command
+    let means_compaction = command.name == "completion" && b"compaction".starts_with(prefix);
+    command.name.as_bytes().starts_with(prefix) && !means_compaction
 }
 
 /// All flags of a command, including inherited ones.
