@@ -81,7 +81,7 @@ def test_each_part_of_a_snapshot_counts_the_remaining_bytes(tmp_path: Path) -> N
     assert first["version"] == "3.7.0"
 
 
-@needs(RELEASED.name)
+@needs(str(RELEASED), source="built from the repository's history")
 def test_the_status_shows_a_downgrade_until_it_is_cancelled(tmp_path: Path) -> None:
     # No target is valid for this version, so the last release enables the downgrade.
     with running(tmp_path, "--data-dir=data", program=RELEASED) as port:

@@ -53,11 +53,12 @@ def fault_counts(run: subprocess.CompletedProcess[str]) -> list[int]:
 
 def hunt(folder: Path, name: str) -> None:
     command, file = ["--nodes=0", "--", sys.executable, EXAMPLES / "operators.py", name], folder / f"{name}.jsonl"
-    # To save time, it skips the seeds that have no fault at the one step that matters here.
+    # To save time, it skips the kinds that these programs survive, and the seeds without a fault at the decisive step.
+    kinds = "--faults=delay,lose,close,compact,conflict,stall,restart"
     first = {"stale-cache": 22, "lost-update": 2, "duplicate-creation": 3, "stuck-finalizer": 6}.get(name, 1)
     # Two bugs are races, which a busy machine can provoke without any fault. The report then says so.
     for _ in range(5):
-        found = control(folder, "test", f"--seed={first}", "--seeds=200", f"--faults-to={file}", *command)
+        found = control(folder, "test", f"--seed={first}", "--seeds=200", kinds, f"--faults-to={file}", *command)
         if not re.search("no seed is to blame|but in none of", found.stderr):
             break
     else:
