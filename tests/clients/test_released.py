@@ -1,11 +1,10 @@
-"""Replays the commands of each release's manual, and compares exit codes and standard output with that release's.
+"""Replays the commands of the last release's manual, and compares exit codes and standard output with that release's.
 
-A session in `tests/released/sessions` is a shell script. Its first line names the releases that can run it. A line
-that begins with `$ ` is a command whose result must stay the same. After `~ `, numbers and ids may differ. The other
-lines prepare, and must succeed. JSON may gain fields.
+A session in `tests/released/sessions` is a shell script. A line that begins with `$ ` is a command whose result must
+stay the same. After `~ `, numbers and ids may differ. The other lines prepare, and must succeed. JSON may gain fields.
 
-The results of each release are in `tests/released/results`. To record them, run this file as a program:
-`python test_released.py COMMIT FOLDER`, where the folder has the programs of that release.
+The release's results are in `tests/released/results.jsonl`. To record them, run this file as a program:
+`python test_released.py FOLDER`, where the folder has the programs of the release.
 """
 
 import json
@@ -23,38 +22,35 @@ import pytest
 
 from conftest import ORACLES, PROGRAMS, TOP, WAIT_SECONDS
 
-RELEASES = ["891b699", "22d1609", "f07bdbdd", "69c1b31d"]
+RELEASE = "9e4e45b3"
 SESSIONS = sorted(path for path in (TOP / "tests/released/sessions").iterdir() if not path.suffix)
-RESULTS = TOP / "tests/released/results"
+RESULTS = TOP / "tests/released/results.jsonl"
 
 
 @dataclass
 class Change:
-    """A result that differs from that of some releases on purpose."""
+    """A result that differs from the release's on purpose."""
 
     command: str  # How the command begins.
-    releases: list[str]
     announcement: str  # A text that CHANGELOG.md must have.
     has_other_code: bool = False
 
 
 CHANGES = [
-    Change("$ mechictl downgrade status >", ["69c1b31d"], "It fails again, as in 0.2.0", has_other_code=True),
-    Change("~ mechictl undo --prefix /config/ --to 3 --yes", ["f07bdbdd", "69c1b31d"], "values only on a terminal"),
-    Change("~ mechictl undo --prefix /config/ --from", ["f07bdbdd", "69c1b31d"], "only creates", has_other_code=True),
-    Change("$ mechictl get /config/replicas", ["f07bdbdd", "69c1b31d"], "only creates what is missing"),
-    Change("~ mechictl undo --prefix /registry/", ["f07bdbdd", "69c1b31d"], "matches no key", has_other_code=True),
-    Change("~ mechictl top", ["f07bdbdd"], "`mechictl top` has a second line"),
-    Change("~ mechictl migrate check", ["f07bdbdd", "69c1b31d"], "the check has a new line for them"),
-    Change("~ mechictl snapshot status backup.db", ["22d1609"], "`snapshot status` fills its column `VERSION`"),
-    Change("~ mechictl snapshot restore", ["22d1609"], "print what is lost, and a fingerprint of the data"),
-    Change("~ mechi import", ["22d1609"], "print what is lost, and a fingerprint of the data"),
+    Change("~ mechictl downgrade validate 6", "refuse the feature levels 0 to 6", has_other_code=True),
+    Change("~ mechictl downgrade enable 6", "refuse the feature levels 0 to 6", has_other_code=True),
+    Change("~ mechictl downgrade cancel", "refuse the feature levels 0 to 6", has_other_code=True),
+    Change("~ mechictl undo --prefix /config/ --to 3 --yes", "values only on a terminal"),
+    Change("~ mechictl undo --prefix /config/ --from", "only creates what is missing", has_other_code=True),
+    Change("$ mechictl get /config/replicas", "only creates what is missing"),
+    Change("~ mechictl undo --prefix /registry/", "matches no key", has_other_code=True),
 ]
 
-# What the manuals show, and no session replays.
+# What the manual shows, and no session replays.
 NOT_REPLAYED = {
     "mechi-control demo": "narrates until it is interrupted",
     "mechi-control node": "needs root and containers",
+    "mechi-control test --confirm-on": "needs a Kubernetes cluster",
     "mechi-control up --advertise-address": "is for real nodes",
     "mechi-control up --node-dir": "is for real nodes",
     "mechi-control up --real-node": "needs root and containers",
@@ -77,10 +73,6 @@ class Result:
     command: str
     output: str
     code: int
-
-
-def releases_of(session: Path) -> list[str]:
-    return session.read_text().splitlines()[0].removeprefix("# Releases:").split()
 
 
 def without_numbers(output: str) -> str:
@@ -146,8 +138,8 @@ def run(session: Path, programs: Path, home: Path) -> list[Result]:
     return results
 
 
-def recorded(release: str, session: Path) -> list[Result]:
-    lines = (RESULTS / f"{release}.jsonl").read_text().splitlines()
+def recorded(session: Path) -> list[Result]:
+    lines = RESULTS.read_text().splitlines()
     rows = [json.loads(line) for line in lines]
     return [Result(row["command"], row["output"], row["code"]) for row in rows if row["session"] == session.name]
 
@@ -168,28 +160,20 @@ def keeps(new: Result, old: Result) -> bool:
     return extends(documents(new.output), old_documents) if old_documents else new.output == old.output
 
 
-def change_since(release: str, command: str) -> Change | None:
-    matching = (change for change in CHANGES if release in change.releases and command.startswith(change.command))
-    return next(matching, None)
-
-
 @pytest.mark.parametrize("session", SESSIONS, ids=lambda session: session.name)
-def test_scripts_see_what_each_release_showed_them(session: Path, tmp_path: Path) -> None:
-    today = run(session, PROGRAMS, tmp_path)
+def test_scripts_see_what_the_last_release_showed_them(session: Path, tmp_path: Path) -> None:
+    today, released = run(session, PROGRAMS, tmp_path), recorded(session)
+    assert [result.command for result in released] == [result.command for result in today], "record the results"
 
     wrong = []
-    for release in releases_of(session):
-        released = recorded(release, session)
-        assert [result.command for result in released] == [result.command for result in today], f"record {release}"
-
-        for new, old in zip(today, released, strict=True):
-            difference = f"{old.command}\n{release}: {old.code}\n{old.output}today: {new.code}\n{new.output}"
-            change = change_since(release, old.command)
-            if change is None:
-                if not keeps(new, old):
-                    wrong.append(difference)
-            elif keeps(new, old) or (new.code != old.code) != change.has_other_code:
-                wrong.append(f"CHANGES is wrong about {difference}")
+    for new, old in zip(today, released, strict=True):
+        difference = f"{old.command}\n{RELEASE}: {old.code}\n{old.output}today: {new.code}\n{new.output}"
+        change = next((change for change in CHANGES if old.command.startswith(change.command)), None)
+        if change is None:
+            if not keeps(new, old):
+                wrong.append(difference)
+        elif keeps(new, old) or (new.code != old.code) != change.has_other_code:
+            wrong.append(f"CHANGES is wrong about {difference}")
     assert not wrong, "\n\n".join(wrong)
 
 
@@ -218,30 +202,28 @@ def invocations(text: str) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_sessions_have_the_commands_of_the_manual(release: str) -> None:
+def test_the_sessions_have_the_commands_of_the_manual() -> None:
     git = ["git", "-C", str(TOP)]
-    if subprocess.run([*git, "cat-file", "-e", release], check=False).returncode != 0:
+    if subprocess.run([*git, "cat-file", "-e", RELEASE], check=False).returncode != 0:
         pytest.skip("needs the repository's history")
-    pages = subprocess.check_output([*git, "grep", "-h", "", release, "--", "*.md"], text=True)
+    pages = subprocess.check_output([*git, "grep", "-h", "", RELEASE, "--", "*.md"], text=True)
     blocks = re.findall(r"^ *```(sh|console)\n(.*?)^ *```", pages, re.DOTALL | re.MULTILINE)
     lines = [line for kind, block in blocks for line in block.splitlines() if kind == "sh" or "$ " in line]
     shown = invocations("\n".join(lines))
     assert len(shown) > 5, "the manual's commands were not found"
 
-    replayed = invocations("\n".join(path.read_text() for path in SESSIONS if release in releases_of(path)))
+    replayed = invocations("\n".join(path.read_text() for path in SESSIONS))
     assert sorted(command for command in shown - replayed if not command.startswith(tuple(NOT_REPLAYED))) == []
 
 
-def record(release: str, programs: Path) -> None:
+def record(programs: Path) -> None:
     rows = []
     for session in SESSIONS:
-        if release in releases_of(session):
-            with tempfile.TemporaryDirectory() as home:
-                results = run(session, programs, Path(home))
-            rows += [json.dumps({"session": session.name} | vars(result)) + "\n" for result in results]
-    (RESULTS / f"{release}.jsonl").write_text("".join(rows))
+        with tempfile.TemporaryDirectory() as home:
+            results = run(session, programs, Path(home))
+        rows += [json.dumps({"session": session.name} | vars(result)) + "\n" for result in results]
+    RESULTS.write_text("".join(rows))
 
 
 if __name__ == "__main__":
-    record(sys.argv[1], Path(sys.argv[2]).resolve())
+    record(Path(sys.argv[1]).resolve())
