@@ -40,6 +40,7 @@ async fn a_downgrade_is_ready_only_after_a_new_full_copy_and_leaves_no_gap() {
     fs::rename(&source.location, source.path("away")).expect("ours");
 
     // No target is valid for this version, so the last release enables the downgrade.
+    server.flags.retain(|flag| flag != "--backup-unencrypted");
     server.swap(&released);
     server.wait_ready().expect("the last release serves");
     server.mechictl("downgrade enable 6").ok();
