@@ -1,6 +1,6 @@
 //! The feature level: the set of commands and formats that every member of the cluster understands, as a number.
 //!
-//! Each member announces the level that it supports; a member that announces nothing supports level 0. Once all members
+//! Each member announces the level that it supports; one that has yet to do so counts as level 0. Once all members
 //! support a higher level, the leader raises the cluster's level through the log.
 //!
 //! Before the level is raised, the new commands are refused, and each member can still go back to the older version.
@@ -10,6 +10,9 @@ use mechi_proto::mechipb::command::Request;
 
 /// The level that this version supports.
 pub const LEVEL: u32 = 7;
+
+/// The level of the last release, which is the lowest that a new downgrade can go to. Stored entries may go lower.
+pub const DOWNGRADE_TARGET_MIN: u32 = 7;
 
 /// The first level with users and roles.
 pub const USERS: u32 = 1;
