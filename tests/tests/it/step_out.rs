@@ -181,9 +181,10 @@ async fn late_errors(fault: Fault) -> [Vec<String>; 2] {
 
     assert_eq!(cluster.leader_now().await, Some(leader), "no verdict: the leader has changed by itself");
 
-    // A client may notice the fault before `inject` returns.
-    let harmed_at = Instant::now();
+    // Filling a disk can take long, and a client may notice any fault before `inject` returns.
+    let injection_began = Instant::now();
     fault.inject(&cluster, harmed);
+    let harmed_at = Instant::now();
     tokio::time::sleep(OBSERVATION).await;
 
     assert!(writers.stop().await.expect("they end").iter().any(|write| write.is_acked));
@@ -196,7 +197,7 @@ async fn late_errors(fault: Fault) -> [Vec<String>; 2] {
 
     let revision = cluster.status(leader).await.expect("responds").header.expect("has one").revision;
     for program in &programs {
-        program.check_move(fault, harmed_id, harmed_at);
+        program.check_move(fault, harmed_id, injection_began, harmed_at);
         program.check_events(fault, revision).await;
     }
 
@@ -274,11 +275,12 @@ impl Program {
     }
 
     /// Checks that the watch has moved within the [`GRACE`], and that only the other members respond after it.
-    fn check_move(&self, fault: Fault, harmed_id: u64, harmed_at: Instant) {
+    fn check_move(&self, fault: Fault, harmed_id: u64, injection_began: Instant, harmed_at: Instant) {
         let case = format!("{fault:?}, {}", self.language);
 
         let moved = self.responses("event").into_iter().find(|event| event.member != harmed_id);
-        let delay = moved.map(|event| event.at.checked_duration_since(harmed_at).expect("it moves after the fault"));
+        assert!(moved.as_ref().is_none_or(|event| event.at >= injection_began), "{case}: it moved before the fault");
+        let delay = moved.map(|event| event.at.saturating_duration_since(harmed_at));
         let errors = [harmed_at, harmed_at + GRACE].map(|start| self.errors_after(start).len());
         println!("{case}: the watch moved after {delay:.1?}; {} errors, {} of them late", errors[0], errors[1]);
         assert!(delay.is_some_and(|delay| delay <= GRACE), "{case}: the watch is silently behind");
