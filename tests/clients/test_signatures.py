@@ -18,6 +18,8 @@ from botocore.credentials import Credentials
 from conftest import MECHI, WAIT_SECONDS
 
 KEY_ID, SECRET, REGION = "key-of-the-test", "only+for/tests", "eu-north-1"
+# The headers that come after the signature. S3 demands a signature only of `host` and `x-amz-*`.
+UNSIGNED = {"accept", "authorization", "content-length"}
 # A bucket that is addressed through the proxy, which is the same server.
 VIRTUAL = {"AWS_ALLOW_HTTP": "true", "AWS_VIRTUAL_HOSTED_STYLE_REQUEST": "true"}
 SETTINGS = {
@@ -88,8 +90,7 @@ def bucket() -> Iterator[ThreadingHTTPServer]:
 
 def authorization(method, path, query, headers):
     """The header that botocore makes for a request. It chooses by itself which of the headers to sign."""
-    unsigned = {"authorization", "content-length"}
-    given = {name: value for name, value in headers.items() if name.lower() not in unsigned}
+    given = {name: value for name, value in headers.items() if name.lower() not in UNSIGNED}
     request = AWSRequest(method, f"http://{headers['host']}{quote(unquote(path))}", given, params=query)
     request.context["timestamp"] = headers["x-amz-date"]
     signer = S3SigV4Auth(Credentials(KEY_ID, SECRET), "s3", REGION)
@@ -111,7 +112,7 @@ def test_botocore_agrees_with_the_signature_of_each_kind_of_request(bucket, sett
     for method, path, query, headers, body in bucket.requests:
         assert headers["authorization"] == authorization(method, path, query, headers)
         signed = re.search(r"SignedHeaders=([^,]*)", headers["authorization"])[1].split(";")
-        assert {name.lower() for name in headers} - {*signed} <= {"authorization", "content-length"}
+        assert {name.lower() for name in headers} - {*signed} <= UNSIGNED
 
         payload = "UNSIGNED-PAYLOAD" if "AWS_UNSIGNED_PAYLOAD" in variables else hashlib.sha256(body).hexdigest()
         assert headers["x-amz-content-sha256"] == payload

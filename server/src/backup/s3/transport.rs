@@ -75,9 +75,11 @@ impl Transport {
             }
 
             // A proxy that cannot be read must not be bypassed.
+            let unreadable = || format!("{variable} is not the URL of a proxy");
+            ensure!(!has_unescaped_password(proxy), "{}: escape `/`, `?` and `#` before the `@`", unreadable());
             let exceptions = NoProxy::from_string(&format!("{NEVER_PROXIED},{}", proxies.exceptions));
             let client = Proxy::all(proxy).and_then(|proxy| builder.proxy(proxy.no_proxy(exceptions)).build());
-            let client = client.ok().with_context(|| format!("{variable} is not the URL of a proxy"))?;
+            let client = client.ok().with_context(unreadable)?;
             Ok(Route { client, note: format!(" ({variable} names a proxy)") })
         };
         Ok(Self {
@@ -97,6 +99,12 @@ impl Route {
         let response = timeout(SILENCE_MAX + send_time, sending).await.context("no response")?;
         read_body(response.map_err(reqwest::Error::without_url)?.into()).await
     }
+}
+
+/// Whether a URL's parser would take the start of its credentials for the host, and so give them to a name server.
+fn has_unescaped_password(url: &str) -> bool {
+    let without_scheme = url.split_once("://").map_or(url, |(_, rest)| rest);
+    without_scheme.rsplit_once('@').is_some_and(|(credentials, _)| credentials.contains(['/', '?', '#']))
 }
 
 fn roots(ca_file: Option<&str>) -> Result<Roots> {
@@ -215,4 +223,19 @@ fn secrets(request: &HttpRequest) -> Vec<String> {
 fn value_after<'a>(text: &'a str, label: &str, separator: char) -> Option<&'a str> {
     let (_, rest) = text.split_once(label)?;
     rest.split(separator).next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proxy_that_cannot_be_read_is_refused_without_its_password() {
+        let transport = |https| Transport::new(None, &Proxies { http: "", https, exceptions: "" });
+        for proxy in ["http://u:123/secret@proxy", "secret?x@proxy:3128", "http://u:secret@[proxy"] {
+            let refusal = format!("{:#}", transport(proxy).unwrap_err());
+            assert!(refusal.starts_with("https_proxy is not") && !refusal.contains("secret"), "{refusal}");
+        }
+        assert!(transport("http://u:123%2Fsecret@proxy:3128/").is_ok());
+    }
 }
