@@ -7,12 +7,18 @@ use tokio::time::interval;
 /// The interval of updates.
 const REFRESH: Duration = Duration::from_millis(200);
 
-const TEMPLATE: &str = " {pos} / {len} [{wide_bar}] {percent:>3}% {elapsed}, {eta} left";
+const TEMPLATE: &str = " {pos} / {len} {msg} [{wide_bar}] {percent:>3}% {elapsed}, {eta} left";
 
-/// Runs `work`, and shows a progress bar until it ends. `current` returns how many of the `total` steps are done.
-pub(crate) async fn until<T>(total: u64, current: impl Fn() -> u64, work: impl Future<Output = T>) -> T {
+/// Runs `work`, and shows a progress bar until it ends. `current` returns how many of the `total` units are done.
+pub(crate) async fn until<T>(
+    total: u64,
+    unit: &'static str,
+    current: impl Fn() -> u64,
+    work: impl Future<Output = T>,
+) -> T {
     let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid").progress_chars("=> ");
-    let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stdout()).with_style(style);
+    let bar =
+        ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stdout()).with_style(style).with_message(unit);
     let mut refresh = interval(REFRESH);
     tokio::pin!(work);
 

@@ -139,7 +139,7 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
 
     let shows_progress = !session.program.imitates_etcdctl() && total_mib > 0 && std::io::stdout().is_terminal();
     if shows_progress {
-        bar::until(total_mib, || written_bytes.load(Relaxed) / MIB, copy).await?;
+        bar::until(total_mib, "MiB", || written_bytes.load(Relaxed) / MIB, copy).await?;
     } else {
         copy.await?;
     }

@@ -58,7 +58,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     };
     let done = Arc::new(AtomicU64::new(0));
     let writing = load::run(writers, load, done.clone());
-    let stats = bar::until(key_count, || done.load(Ordering::Relaxed), writing).await;
+    let stats = bar::until(key_count, "keys", || done.load(Ordering::Relaxed), writing).await;
     let bytes_after = resident(call, "after").await?;
 
     let revision = session.ask_or_exit(delete(&session.client, &prefix)).await?;

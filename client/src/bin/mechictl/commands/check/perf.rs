@@ -57,7 +57,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     let writing = load::run(clients, load, Arc::new(AtomicU64::new(0)));
     let interruption = interrupted()?;
     let stats = tokio::select! {
-        stats = bar::until(SECONDS, || begun.elapsed().as_secs().min(SECONDS), writing) => stats,
+        stats = bar::until(SECONDS, "s", || begun.elapsed().as_secs().min(SECONDS), writing) => stats,
         () = interruption => {
             clean_up(&session, &prefix, false).await?;
             return Err(Exit::new(ERROR, "interrupted"));
