@@ -13,16 +13,7 @@ esac
 top=$PWD tools=$MECHI_ORACLES/cross tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 
-# A standard library fits only its own compiler, and conda-forge does not have it for every version.
-if command -v micromamba >/dev/null; then
-  version=1.94.0
-  [ -d "$tools/rust/lib/rustlib/$target" ] || micromamba create --quiet --yes --prefix "$tools/rust" --no-deps \
-    --override-channels --channel conda-forge "rust=$version" \
-    rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}"=$version"
-  export PATH=$tools/rust/bin:$PATH
-else
-  rustup target add "$target"
-fi
+rustup target add "$target"
 
 if [ "$1" = arm64 ]; then
   deploy/release --target "$target" --out "$tmp" "${@:2}"
