@@ -10,6 +10,7 @@ trap 'rm -rf "$tmp"' EXIT
 
 mkdir "$tmp/empty" && cd "$tmp/empty"
 commit=$(git -C "$top" rev-parse HEAD)
+export AWS_LC_SYS_NO_JITTER_ENTROPY=1
 MECHI_COMMIT='' RUSTC_WRAPPER='' CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$tmp/target} cargo install --locked --root . \
   --git "file://$top" --rev "$commit" --profile "$profile" "${@:2}" mechi-server mechi-client mechi-controller
 "$top/tests/serves.sh" env "PATH=$PWD/bin"
