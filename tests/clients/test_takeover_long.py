@@ -72,7 +72,7 @@ def test_kubernetes_keeps_its_objects_its_watch_and_its_leader(version: str, kub
         pods = f"/api/v1/namespaces/default/pods?labelSelector=app={name}"
         eventually("its pods", lambda: len(api(pods).get("items", [])) == 2)
 
-    issue(tmp_path, "ca", "/CN=ca", more="-addext keyUsage=critical,keyCertSign")
+    issue(tmp_path, "ca", "/CN=ca")
     issue(tmp_path, "admin", "/O=system:masters/CN=admin")
     config = {
         "clusters": [{"name": "c", "cluster": {"server": server, "certificate-authority": "ca.crt"}}],
