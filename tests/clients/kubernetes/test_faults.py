@@ -16,7 +16,7 @@ from conftest import CHOSEN_SEED, TOP, WAIT_SECONDS, Process, fixed, scaled
 
 FIRST_SEED, SEED_COUNT = (1, scaled(2, 4)) if CHOSEN_SEED is None else (CHOSEN_SEED, 1)
 SEEDS, REPLAYS = [f"--seed={FIRST_SEED}", f"--seeds={SEED_COUNT}"], fixed(0, 10)
-EXAMPLES = TOP / "controller/examples"
+EXAMPLES = TOP / "kubernetes/examples"
 # The beginning of a tested program in Python.
 CLIENTS = f"""import sys; sys.path.insert(0, {str(EXAMPLES)!r})
 from operators import *
