@@ -89,7 +89,7 @@ def crates(target: str) -> list[Component]:
     locked = re.findall(r'name = "(.*)"\nversion = "(.*)"\nsource = .*\nchecksum = "(.*)"', read(TOP / "Cargo.lock"))
     sums = {(name, version): checksum for name, version, checksum in locked}
     options = "--edges=normal,no-proc-macro --prefix=depth --color=never -p mechi-server -p mechi-client"
-    tree = output("cargo", "tree", "--locked", f"--target={target}", *options.split(), "-p", "mechi-controller")
+    tree = output("cargo", "tree", "--locked", f"--target={target}", *options.split(), "-p", "mechi-control")
     found: dict[str, Component] = {}
     path: list[str] = []
     for depth, name, version in re.findall(r"^(\d+)(\S+) v(\S+)", tree, re.MULTILINE):

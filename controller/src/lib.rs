@@ -122,7 +122,6 @@
 //! | reach a store, or simulate one | [`kv`], [`keys`] |
 //! | run the built-in controllers and the scheduler | [`controllers`], [`scheduler`] |
 //! | test with simulated nodes, and check every revision | [`simulated_nodes`], [`audit`] |
-//! | serve Kubernetes' API | `apiserver`, with the default feature `api-server` |
 //! | check and migrate the stored data | [`format`](mod@format), [`migrate`] |
 //!
 //! The cache, the queue, the elector, the controllers and the scheduler do no I/O and read no clock. Each returns the
@@ -133,9 +132,6 @@
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
-#[cfg(feature = "api-server")]
-#[doc(inline)]
-pub use mechi_apiserver as apiserver;
 #[doc(hidden)]
 pub use mechi_model::json;
 #[doc(inline)]

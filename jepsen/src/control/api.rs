@@ -2,7 +2,7 @@
 
 use crate::limits::REQUEST_TIMEOUT;
 use anyhow::{Context, Result};
-use mechi_controller::apiserver::https::Target;
+use mechi_apiserver::https::Target;
 use mechi_controller::json::Json;
 use serde_json::Value;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Kubernetes' API over any store, for programs and for tests that embed it.
 //!
 //! ```
-//! # mod mechi_controller { pub use {mechi_apiserver as apiserver, mechi_model::*}; }
-//! use mechi_controller::apiserver::{ApiServer, Options};
+//! # mod mechi_controller { pub use mechi_model::*; }
+//! use mechi_apiserver::{ApiServer, Options};
 //! use mechi_controller::kv::Local;
 //!
 //! # tokio::runtime::Runtime::new()?.block_on(async {

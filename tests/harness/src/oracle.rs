@@ -108,7 +108,7 @@ pub fn mechictl() -> PathBuf {
 
 /// The `mechi-control` binary of this build.
 pub fn mechi_control() -> PathBuf {
-    built_program("mechi-control", "MECHI_CONTROL_BIN", "mechi-controller")
+    built_program("mechi-control", "MECHI_CONTROL_BIN", "mechi-control")
 }
 
 /// Finds a program of this build. The environment `variable` overrides the path.

@@ -33,7 +33,7 @@ fn sources() -> BTreeMap<String, String> {
     let root = root();
     let mut found = BTreeMap::new();
     let folders =
-        ["benches", "client", "common", "controller", "examples/quickstart", "jepsen", "proto", "server", "tests"];
+        ["benches", "client", "common", "controller", "examples/quickstart", "jepsen", "kubernetes", "proto", "server", "tests"];
     for folder in folders {
         walk(&root.join(folder), &root, &mut found);
     }
@@ -275,6 +275,7 @@ fn dependencies<'a>(manifest: &'a str, heading: &str) -> Vec<&'a str> {
 fn crates(sources: &BTreeMap<String, String>) -> BTreeMap<&str, String> {
     let folders = sources.keys().filter_map(|file| file.strip_suffix("src/lib.rs"));
     folders
+        .chain(["kubernetes/"])
         .map(|folder| (folder, fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest")))
         .collect()
 }
@@ -294,10 +295,12 @@ fn crates_depend_only_on_those_below_them_in_the_drawing() {
             let is_named = |text: &String| text.contains(&format!("[package]\nname = \"{name}\""));
             let Some((other, _)) = crates.iter().find(|(_, text)| is_named(text)) else { continue };
             assert!(row(folder) < row(other), "{folder} depends on {other}, which is not below it");
-            let is_apart = ["client/", "controller/", "jepsen/", "benches/", "tests/harness/"]
+            let is_apart = ["client/", "controller/", "kubernetes/", "jepsen/", "benches/", "tests/harness/"]
                 .iter()
                 .any(|top| folder.starts_with(top));
             assert!(!(is_apart && other.starts_with("server/")), "{folder} depends on {other}");
+            let is_library = folder.starts_with("controller/");
+            assert!(!(is_library && other.starts_with("kubernetes/")), "{folder} depends on {other}");
         }
     }
 }

@@ -6,7 +6,7 @@ use super::simulation::{Fixture, HOLD};
 use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
-use mechi_controller::apiserver::{ApiServer, Options};
+use mechi_apiserver::{ApiServer, Options};
 use mechi_controller::keys::{ROOT, prefix_end};
 use mechi_controller::kv::memory::Memory;
 use mechi_controller::kv::{Error, Kv, LeaseId, Local, Outcome, Page, Range, Revision, Txn, Write};

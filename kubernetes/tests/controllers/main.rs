@@ -3,9 +3,9 @@
 //!
 //! `MECHI_TEST_SEED=7` runs one seed and prints what happens.
 
-#[path = "../simulation/mod.rs"]
+#[path = "../../../controller/tests/simulation/mod.rs"]
 mod simulation;
-#[path = "../simulation/nodes.rs"]
+#[path = "../../../controller/tests/simulation/nodes.rs"]
 mod nodes;
 mod http;
 mod workloads;

@@ -6,7 +6,7 @@ mod tokens;
 
 use crate::fixture::{ACCOUNTS, Client, MAPS, assert_refused, named};
 use bytes::Bytes;
-use mechi_controller::apiserver::{ApiServer, Options};
+use mechi_apiserver::{ApiServer, Options};
 use mechi_controller::kv::{Error, Kv, LeaseId, Local, Outcome, Page, Range, Revision, Txn};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

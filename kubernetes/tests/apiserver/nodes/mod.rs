@@ -9,7 +9,7 @@ mod failing;
 mod columns;
 
 use crate::fixture::{ACCOUNTS, Client, NODES, PODS, assert_refused, named, with};
-use mechi_controller::apiserver::Options;
+use mechi_apiserver::Options;
 use mechi_controller::cache::{Cache, ReflectorCache as _};
 use mechi_controller::controllers::{Now, node};
 use mechi_controller::keys::{self, Kind, ObjectKey, ROOT, prefix_end};

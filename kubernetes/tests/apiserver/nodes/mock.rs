@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use mechi_controller::apiserver::https::roots;
+use mechi_apiserver::https::roots;
 use mechi_pki::{Certificate, Verifier, file};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
 use bytes::Bytes;
-use mechi_controller::apiserver::{ApiServer, Options};
+use mechi_apiserver::{ApiServer, Options};
 use mechi_controller::kv::Local;
 use serde_json::{Value, json};
 use std::sync::Arc;
