@@ -132,9 +132,9 @@
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
+#[doc(inline)]
+pub use mechi_builtin::{audit, controllers, events, scheduler, simulated_nodes};
 #[doc(hidden)]
 pub use mechi_model::json;
 #[doc(inline)]
 pub use mechi_model::{api, cache, elect, format, identity, keys, kv, limits, migrate, queue, types};
-#[doc(inline)]
-pub use mechi_reconcile::{audit, controllers, events, scheduler, simulated_nodes};

@@ -6,12 +6,12 @@
 
 use crate::limits::{AUDIT_SILENCE_MAX, SHOWN_BYTES_MAX};
 use anyhow::{Context as _, Result, bail, ensure};
+use mechi_builtin::audit::{Auditor, Finding};
 use mechi_client::FROM_KEY as ALL_KEYS;
 use mechi_model::format;
 use mechi_model::keys::{ROOT, prefix_end};
 use mechi_model::kv::{Batch, Error, KeyValue, Kv, Range, Revision, Watch as _, WatchEvent};
 use mechi_model::limits::{LIST_PAGE, TRIES_MAX};
-use mechi_reconcile::audit::{Auditor, Finding};
 use std::io::Write;
 use tokio::sync::watch;
 use tokio::time::timeout;

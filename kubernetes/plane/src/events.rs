@@ -7,9 +7,9 @@
 use crate::clock::Clock;
 use crate::limits::EVENT_REPORTS_MAX;
 use crate::panics;
+use mechi_builtin::controllers::Event;
+use mechi_builtin::events::{Recorder, Request};
 use mechi_model::kv::Kv;
-use mechi_reconcile::controllers::Event;
-use mechi_reconcile::events::{Recorder, Request};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;

@@ -2,7 +2,7 @@
 //! written before the event takes effect.
 
 use anyhow::{Context as _, Result};
-use mechi_reconcile::audit::journals::Entry;
+use mechi_builtin::audit::journals::Entry;
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
@@ -58,7 +58,7 @@ fn open_at_new_line(path: &Path) -> std::io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mechi_reconcile::audit::journals::Line;
+    use mechi_builtin::audit::journals::Line;
 
     #[test]
     fn a_truncated_line_leaves_the_others_readable() {

@@ -5,10 +5,10 @@
 //! and gives it their results.
 
 use crate::metrics::Metrics;
+use mechi_builtin::controllers::Now;
 use mechi_model::cache::ReflectorCache;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision, Txn};
-use mechi_reconcile::controllers::Now;
 
 /// A transaction and its id, under which the role receives the response.
 pub type TxnRequest = (u64, Txn);

@@ -1,19 +1,19 @@
 //! The role `scheduler`: binds pending pods to nodes.
 //!
-//! All decisions are made by the scheduler of `mechi_reconcile`, here called the *engine*. This role passes the
+//! All decisions are made by the scheduler of `mechi_builtin`, here called the *engine*. This role passes the
 //! replica's calls on to it, and adds the metrics and the events.
 
 use crate::events::Events;
 use crate::limits::MEASURE_MS;
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
+use mechi_builtin::audit::queues;
+use mechi_builtin::controllers::Now;
+use mechi_builtin::scheduler::cache::{CacheEvent, SchedulerCache};
+use mechi_builtin::scheduler::{COMPONENT, Scheduler as Engine};
 use mechi_model::client::defaults::SCHEDULER;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision};
-use mechi_reconcile::audit::queues;
-use mechi_reconcile::controllers::Now;
-use mechi_reconcile::scheduler::cache::{CacheEvent, SchedulerCache};
-use mechi_reconcile::scheduler::{COMPONENT, Scheduler as Engine};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,6 +1,6 @@
 //! The flag `--controllers`, with the same syntax as in kube-controller-manager.
 
-use mechi_reconcile::controllers::reconciler::Reconciler;
+use mechi_builtin::controllers::reconciler::Reconciler;
 
 /// The name by which the scheduler can be switched off like a controller.
 pub const SCHEDULER: &str = "scheduler";

@@ -1,9 +1,9 @@
 //! The flags that describe simulated nodes.
 
+use mechi_builtin::simulated_nodes::script::FullScript;
+use mechi_builtin::simulated_nodes::{Fleet, NodeTemplate};
 use mechi_model::types::quantity::Quantity;
 use mechi_model::types::selector::Labels;
-use mechi_reconcile::simulated_nodes::script::FullScript;
-use mechi_reconcile::simulated_nodes::{Fleet, NodeTemplate};
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct NodeShape {

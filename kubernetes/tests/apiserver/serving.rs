@@ -3,9 +3,9 @@
 use crate::fixture::{CRDS, Client, MAPS, named};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use mechi_apiserver::{ApiServer, Credentials, Options};
 use mechi_controller::api::change::UpdateScope;
 use mechi_controller::api::{Api, read};
-use mechi_apiserver::{ApiServer, Credentials, Options};
 use mechi_controller::cache::{Cache, ReflectorCache as _};
 use mechi_controller::controllers::Now;
 use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult};

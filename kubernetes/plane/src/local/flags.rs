@@ -4,8 +4,8 @@ use crate::limits::NODES_MAX;
 use crate::selection::Selection;
 use crate::shape::NodeShape;
 use anyhow::Result;
+use mechi_builtin::simulated_nodes::Fleet;
 use mechi_node::Network;
-use mechi_reconcile::simulated_nodes::Fleet;
 use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpListener;
 

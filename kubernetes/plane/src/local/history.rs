@@ -5,9 +5,9 @@
 
 use crate::limits::REVISIONS_KEPT;
 use anyhow::Result;
+use mechi_builtin::audit::Auditor;
 use mechi_client::FROM_KEY as ALL;
 use mechi_model::kv::{Local, Range, Revision};
-use mechi_reconcile::audit::Auditor;
 
 pub(super) struct History {
     kv: Local,

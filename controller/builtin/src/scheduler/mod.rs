@@ -88,7 +88,7 @@ pub type Bind = (u64, Txn);
 /// # Examples
 ///
 /// ```
-/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_builtin::*}; }
 /// use mechi_controller::cache::{Reflector, Request};
 /// use mechi_controller::controllers::Now;
 /// use mechi_controller::keys::{self, Kind, ObjectKey};

@@ -48,7 +48,7 @@ pub enum Request {
 /// # Examples
 ///
 /// ```
-/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_builtin::*}; }
 /// use mechi_controller::controllers::{Event, InvolvedObject, Now};
 /// use mechi_controller::events::{Recorder, Request};
 /// use mechi_controller::keys::{EVENTS, Kind, ObjectKey, prefix_end};

@@ -40,7 +40,7 @@ impl PlanResult {
 /// The controllers' work queue.
 ///
 /// ```
-/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_builtin::*}; }
 /// use mechi_controller::cache::{Cache, Reflector, Request};
 /// use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult};
 /// use mechi_controller::controllers::{Now, reconciler::Reconciler};

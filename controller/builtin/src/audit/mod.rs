@@ -65,7 +65,7 @@ impl std::fmt::Display for Finding {
 /// Replays a history.
 ///
 /// ```
-/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_builtin::*}; }
 /// use mechi_controller::audit::Auditor;
 /// use mechi_controller::keys::{ROOT, prefix_end};
 /// use mechi_controller::kv::{Txn, memory::Memory};

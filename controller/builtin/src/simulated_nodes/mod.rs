@@ -80,7 +80,7 @@ pub struct Counters {
 /// # Examples
 ///
 /// ```
-/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_builtin::*}; }
 /// use mechi_controller::cache::{Cache, Reflector, Request};
 /// use mechi_controller::controllers::Now;
 /// use mechi_controller::keys;
