@@ -133,8 +133,14 @@
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
 #[doc(inline)]
+pub use mechi_runtime::{elect, kv, queue};
+
+#[cfg(feature = "kubernetes")]
+#[doc(inline)]
 pub use mechi_builtin::{audit, controllers, events, scheduler, simulated_nodes};
+#[cfg(feature = "kubernetes")]
 #[doc(hidden)]
 pub use mechi_model::json;
+#[cfg(feature = "kubernetes")]
 #[doc(inline)]
-pub use mechi_model::{api, cache, elect, format, identity, keys, kv, limits, migrate, queue, types};
+pub use mechi_model::{api, cache, format, identity, keys, limits, migrate, types};

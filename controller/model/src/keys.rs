@@ -16,11 +16,10 @@
 //!
 //! The control plane has its own root. Kubernetes keeps its objects under `/registry/`, and both may share a store.
 
+pub use mechi_runtime::keys::{ROOT, election, prefix_end};
+
 use std::fmt;
 use std::sync::Arc;
-
-/// The prefix of all keys that caches watch.
-pub const ROOT: &str = "/mechi-control/";
 
 /// The prefix of all events.
 pub const EVENTS: &str = "/mechi-control-events/";
@@ -275,11 +274,6 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-/// The key of a component's election.
-pub fn election(component: &str) -> String {
-    format!("{COORD}election/{component}")
-}
-
 /// The key of a node's heartbeat.
 pub fn heartbeat(node: &str) -> String {
     format!("{COORD}node/{node}")
@@ -321,18 +315,6 @@ impl Coord {
             _ => None,
         }
     }
-}
-
-/// The end of the range of all keys with a prefix.
-///
-/// # Panics
-///
-/// Panics if the prefix is empty.
-pub fn prefix_end(prefix: &str) -> Vec<u8> {
-    let mut end = prefix.as_bytes().to_vec();
-    let last = end.last_mut().expect("a prefix has bytes");
-    *last = last.checked_add(1).expect("prefixes end with a slash or a letter");
-    end
 }
 
 #[cfg(test)]

@@ -8,10 +8,9 @@
 //! | `json`, `types` | an object as JSON, and as a struct |
 //! | `digest`, `identity` | stable hashes, and uids |
 //! | `keys` | the layout of the store |
-//! | `kv` | the store's interface, and the guards of every write |
 //! | `format`, `migrate` | the version of the stored data, and the migration from the first one |
 //! | `rules` | schemas, defaults and validation, which every write passes |
-//! | `cache`, `queue`, `elect` | the parts of a controller: a copy of the store, the work queue, leader election |
+//! | `cache` | a copy of all objects, with the indexes that controllers need |
 //! | `client` | reads and writes of structs |
 //! | `now` | the time as an argument |
 //! | `writes`, `finalize` | the transactions that controllers build from a cache |
@@ -29,14 +28,11 @@ pub mod types;
 pub mod digest;
 pub mod identity;
 pub mod keys;
-pub mod kv;
 pub mod format;
 pub mod migrate;
 #[doc(hidden)]
 pub mod rules;
 pub mod cache;
-pub mod queue;
-pub mod elect;
 pub mod client;
 mod now;
 #[doc(hidden)]
@@ -45,4 +41,5 @@ pub mod writes;
 pub mod finalize;
 
 pub use client as api;
+pub use mechi_runtime::{elect, kv, queue};
 pub use now::Now;

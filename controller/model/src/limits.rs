@@ -1,13 +1,8 @@
 //! Every bound of the control plane.
 
-/// The maximum number of guards, and separately of writes, in a transaction. This is etcd's default limit.
-pub const TXN_OPERATIONS_MAX: usize = 128;
-
-/// Bytes of a transaction: etcd's default limit of a request, less its framing.
-pub const TXN_BYTES_MAX: usize = 1_400_000;
-
-/// Revisions in one batch of a watch on the store in memory.
-pub const WATCH_BATCH_REVISIONS_MAX: usize = 1_000;
+pub use mechi_runtime::limits::{
+    API_PAGE, LIST_PAGE, LIST_PAGE_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, WATCH_BATCH_REVISIONS_MAX,
+};
 
 /// The largest object that the API accepts, in bytes. Two objects must fit into one transaction, because controllers
 /// write a Deployment together with a ReplicaSet, or a ReplicaSet together with a pod.
@@ -60,15 +55,6 @@ pub const MIGRATE_BATCH_MAX: usize = 20;
 
 /// Passes that a migration makes over the objects. It needs another pass if other programs change them meanwhile.
 pub const MIGRATE_ROUNDS_MAX: usize = 100;
-
-/// Keys per page when the API lists objects.
-pub const API_PAGE: usize = 500;
-
-/// The initial number of keys per page when a reflector lists the store to fill its cache.
-pub const LIST_PAGE: usize = 1_000;
-
-/// A reflector doubles its page size whenever a compaction interrupts its list, up to this many keys.
-pub const LIST_PAGE_MAX: usize = 16_000;
 
 /// Pods that a ReplicaSet creates or deletes in one transaction.
 pub const REPLICA_BATCH_MAX: usize = 100;

@@ -15,12 +15,11 @@ mod object;
 mod entry;
 mod any;
 mod update;
-mod reflector;
 
 #[doc(hidden)]
 pub use entry::{Any, AnyChange, View};
+pub use mechi_runtime::reflector::{Reflector, ReflectorCache, Request};
 pub use object::{Cached, Object};
-pub use reflector::{Reflector, ReflectorCache, Request};
 pub use update::Staged;
 
 use crate::keys::{Coord, Kind, ObjectKey};

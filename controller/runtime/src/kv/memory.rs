@@ -20,7 +20,7 @@ const NO_END: &[u8] = &[0];
 /// # Examples
 ///
 /// ```
-/// # use mechi_model as mechi_controller;
+/// # use mechi_runtime as mechi_controller;
 /// use mechi_controller::kv::{Txn, memory::Memory};
 ///
 /// let mut store = Memory::new(1);

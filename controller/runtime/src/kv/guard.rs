@@ -8,7 +8,7 @@ use bytes::Bytes;
 /// # Examples
 ///
 /// ```
-/// # use mechi_model as mechi_controller;
+/// # use mechi_runtime as mechi_controller;
 /// use mechi_controller::kv::{Guard, Outcome, Txn, memory::Memory};
 ///
 /// let mut store = Memory::new(1);

@@ -17,7 +17,8 @@ mod local;
 pub use etcd::Etcd;
 pub use guard::{Guard, KeyState};
 pub use local::Local;
-pub(crate) use pages::{Pages, get, key_after};
+#[doc(hidden)]
+pub use pages::{Pages, get, key_after};
 pub use txn::{Txn, Write};
 
 use crate::limits::API_PAGE;

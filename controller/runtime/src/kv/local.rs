@@ -13,7 +13,7 @@ use tokio::sync::watch;
 /// # Examples
 ///
 /// ```
-/// # use mechi_model as mechi_controller;
+/// # use mechi_runtime as mechi_controller;
 /// use mechi_controller::kv::{Kv, Local, Txn, Watch};
 ///
 /// # tokio::runtime::Runtime::new()?.block_on(async {

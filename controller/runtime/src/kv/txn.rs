@@ -38,7 +38,7 @@ impl Write {
 /// # Examples
 ///
 /// ```
-/// # use mechi_model as mechi_controller;
+/// # use mechi_runtime as mechi_controller;
 /// use mechi_controller::kv::{Guard, Kv, Local, Outcome, Txn};
 ///
 /// # tokio::runtime::Runtime::new()?.block_on(async {

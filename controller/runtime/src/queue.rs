@@ -41,7 +41,7 @@ pub enum Priority {
 /// # Examples
 ///
 /// ```
-/// # use mechi_model as mechi_controller;
+/// # use mechi_runtime as mechi_controller;
 /// use mechi_controller::queue::{Priority, Queue};
 ///
 /// let now_ms = 0;

@@ -16,14 +16,14 @@ use std::time::Duration;
 /// # Examples
 ///
 /// ```no_run
-/// # use mechi_model as mechi_controller;
-/// use mechi_controller::{api::Api, format, kv::Etcd, types::pod::Pod};
+/// # use mechi_runtime as mechi_controller;
+/// use mechi_client::{Client, Config};
+/// use mechi_controller::kv::Etcd;
 ///
-/// async fn count_pods(client: mechi_client::Client) -> anyhow::Result<usize> {
-///     let store = Etcd::new(client);
-///     format::check(&store).await?;
-///     Ok(Api::new(store).list::<Pod>("").await?.len())
-/// }
+/// # tokio::runtime::Runtime::new()?.block_on(async {
+/// let store = Etcd::new(Client::connect(Config::new(["127.0.0.1:2379"]).require_leader()).await?);
+/// # anyhow::Ok(()) })?;
+/// # anyhow::Ok(())
 /// ```
 #[derive(Clone)]
 pub struct Etcd {

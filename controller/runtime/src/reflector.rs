@@ -53,37 +53,6 @@ pub enum Request {
 }
 
 /// Lists and watches the store for a cache.
-///
-/// # Examples
-///
-/// ```
-/// # use mechi_model as mechi_controller;
-/// use mechi_controller::cache::{Cache, Reflector, Request};
-/// use mechi_controller::keys::{ROOT, prefix_end};
-/// use mechi_controller::kv::{Kv, Local, Txn, Watch};
-/// use mechi_controller::types::node::Node;
-///
-/// # tokio::runtime::Runtime::new()?.block_on(async {
-/// let store = Local::new(1);
-/// let mut cache = Cache::default();
-/// let mut reflector = Reflector::default();
-///
-/// // The reflector first asks for the pages of a list.
-/// while let Request::List(range) = reflector.next_request(&cache) {
-///     reflector.listed(&mut cache, store.range(range).await)?;
-/// }
-///
-/// // From then on a watch delivers the changes.
-/// let Request::Watch(from) = reflector.next_request(&cache) else { unreachable!() };
-/// let mut watch = store.watch(ROOT.into(), prefix_end(ROOT).into(), from).await?;
-/// store.txn(&Txn::new().put("/mechi-control/nodes/node-0", "{}")).await?;
-/// let changes = reflector.watched(&mut cache, watch.next().await)?;
-///
-/// assert_eq!(changes.objects[0].key.name(), "node-0");
-/// assert!(cache.get::<Node>("", "node-0").is_some());
-/// # anyhow::Ok(()) })?;
-/// # anyhow::Ok(())
-/// ```
 pub struct Reflector<M: ReflectorCache> {
     state: State<M::Staged>,
     /// The number of keys in a page.

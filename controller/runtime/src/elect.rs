@@ -8,7 +8,7 @@
 //! The elector does no I/O. [`Elector::next_request`] returns a request, the caller sends it, and passes the response
 //! to the method that is named after the request.
 //!
-//! A new leader must list everything before it acts ([`Reflector::relist`](crate::cache::Reflector::relist)). All
+//! A new leader must list everything before it acts ([`Reflector::relist`](crate::reflector::Reflector::relist)). All
 //! writes of its predecessor are older than the token, so that list contains them.
 
 use crate::keys;
@@ -36,7 +36,7 @@ pub enum Request {
 /// # Examples
 ///
 /// ```
-/// # use mechi_model as mechi_controller;
+/// # use mechi_runtime as mechi_controller;
 /// use mechi_controller::elect::{Elector, Request, TTL_MS};
 /// use mechi_controller::kv::{Outcome, Txn, memory::Memory};
 ///
