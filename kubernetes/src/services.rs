@@ -141,7 +141,8 @@ impl Serve {
         tracing::info!(version = VERSION, "starting");
 
         if let Some(address) = self.listen_metrics {
-            let (address, _) = http::serve(address, metrics.clone()).await?;
+            let served = http::serve(address, metrics.clone()).await;
+            let (address, _) = served.with_context(|| format!("--listen-metrics {address}"))?;
             tracing::info!(%address, "serves metrics");
         }
         Ok(metrics)

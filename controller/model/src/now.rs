@@ -1,6 +1,7 @@
 //! The time, which every part of the control plane receives as an argument.
 
 use crate::types::time::Time;
+use mechi_runtime::host::Moment;
 
 /// The current time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -9,6 +10,12 @@ pub struct Now {
     pub ms: u64,
     /// The wall clock's time, for timestamps.
     pub time: Time,
+}
+
+impl From<Moment> for Now {
+    fn from(moment: Moment) -> Self {
+        Self { ms: moment.ms, time: Time(moment.unix.as_secs().cast_signed()) }
+    }
 }
 
 impl Now {

@@ -62,6 +62,7 @@ pub enum Request {
 #[derive(Clone, Debug)]
 pub struct Elector {
     component: String,
+    key: String,
     identity: String,
     ttl_ms: u64,
     /// The time between two renewals.
@@ -90,6 +91,7 @@ impl Elector {
     pub fn new(component: &str, identity: &str, ttl_ms: u64) -> Self {
         Self {
             component: component.to_owned(),
+            key: keys::election(component),
             identity: identity.to_owned(),
             ttl_ms,
             period_ms: ttl_ms / 3,
@@ -106,6 +108,27 @@ impl Elector {
     #[must_use]
     pub fn renewing(self, period_ms: u64, deadline_ms: u64) -> Self {
         Self { period_ms, deadline_ms, ..self }
+    }
+
+    /// Holds the election under this key, which must be in the caller's cache.
+    #[must_use]
+    pub fn at(self, key: String) -> Self {
+        Self { key, ..self }
+    }
+
+    /// The election's key.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// The value of the election's key while this replica leads.
+    pub fn identity(&self) -> &str {
+        &self.identity
+    }
+
+    /// The lease's TTL.
+    pub fn ttl_ms(&self) -> u64 {
+        self.ttl_ms
     }
 
     /// The component's name.
@@ -154,7 +177,7 @@ impl Elector {
 
     /// Builds the transaction that creates the election key if it does not exist.
     fn campaign(&self, lease: LeaseId) -> Txn {
-        let key = keys::election(&self.component);
+        let key = self.key.clone();
         Txn::new().guard(Guard::Absent { key: key.clone().into() }).put_leased(key, self.identity.clone(), lease)
     }
 

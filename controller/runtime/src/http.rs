@@ -2,13 +2,13 @@
 
 use crate::limits::{REQUEST_BYTES_MAX, SCRAPE_MAX, SCRAPES_MAX};
 use crate::metrics::Metrics;
-use anyhow::{Context as _, Result, ensure};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use std::future::ready;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,13 +24,14 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// # Errors
 ///
 /// Fails if the address is in use, or is not a loopback address: the server has neither TLS nor authentication.
-pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> Result<(SocketAddr, JoinHandle<()>)> {
-    ensure!(
-        address.ip().is_loopback(),
-        "--listen-metrics {address}: only loopback addresses can be served, since metrics have neither TLS nor a login"
-    );
+pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> io::Result<(SocketAddr, JoinHandle<()>)> {
+    if !address.ip().is_loopback() {
+        return Err(io::Error::other(
+            "only loopback addresses can be served, since metrics have neither TLS nor a login",
+        ));
+    }
 
-    let listener = TcpListener::bind(address).await.with_context(|| format!("listen on {address} for metrics"))?;
+    let listener = TcpListener::bind(address).await?;
     let bound = listener.local_addr()?;
     Ok((bound, tokio::spawn(accept_connections(listener, metrics))))
 }

@@ -1,4 +1,4 @@
-//! The program's metrics in Prometheus' text format. Metrics that also exist in Kubernetes use the same names.
+//! A control plane's metrics in Prometheus' text format. Metrics that also exist in Kubernetes use the same names.
 //!
 //! A table defines each metric's name, type and help. A metric is registered when it is first used, so a process shows
 //! only the metrics of the parts that it runs. The first use also fixes the metric's label names.
@@ -78,17 +78,29 @@ pub struct Metrics {
     registry: Registry,
     /// The metrics that have a value.
     families: Mutex<BTreeMap<&'static str, Family>>,
+    is_off: bool,
 }
 
 impl Metrics {
+    /// Metrics that drop every value.
+    pub fn off() -> Self {
+        Self { is_off: true, ..Self::default() }
+    }
+
     /// Adds to a counter.
-    pub(crate) fn add(&self, name: &str, labels: &[(&str, &str)], by: f64) {
+    pub fn add(&self, name: &str, labels: &[(&str, &str)], by: f64) {
+        if self.is_off {
+            return;
+        }
         let Family::Counter(counters) = self.family(name, labels) else { panic!("{name} is no counter") };
         counters.with_label_values(&label_values(labels)).inc_by(by);
     }
 
     /// Sets a gauge, or raises a counter to match a total that is counted elsewhere.
     pub fn set(&self, name: &str, labels: &[(&str, &str)], to: f64) {
+        if self.is_off {
+            return;
+        }
         match self.family(name, labels) {
             Family::Gauge(gauges) => gauges.with_label_values(&label_values(labels)).set(to),
             Family::Counter(counters) => {
@@ -100,13 +112,16 @@ impl Metrics {
     }
 
     /// Adds an observation to a histogram.
-    pub(crate) fn observe(&self, name: &str, labels: &[(&str, &str)], observed: f64) {
+    pub fn observe(&self, name: &str, labels: &[(&str, &str)], observed: f64) {
+        if self.is_off {
+            return;
+        }
         let Family::Histogram(histograms) = self.family(name, labels) else { panic!("{name} is no histogram") };
         histograms.with_label_values(&label_values(labels)).observe(observed);
     }
 
     /// All metrics in Prometheus' text format.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         TextEncoder::new().encode_to_string(&self.registry.gather()).expect("every family has a metric")
     }
 

@@ -185,6 +185,19 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         Some(key)
     }
 
+    /// Records that a worker has a key, although [`Queue::take`] has not returned it. If the key is ready, it is
+    /// returned once more afterwards.
+    pub fn hold(&mut self, key: K) {
+        let entry = self.entries.entry(key).or_default();
+        if let Position::Ready { priority, arrival } = entry.position {
+            self.ready.remove(&(priority, arrival));
+            entry.position = Position::Nowhere;
+            entry.requeue = Some(priority);
+        }
+        assert!(!matches!(entry.position, Position::Gated { .. }), "a gated key cannot be held");
+        entry.is_taken = true;
+    }
+
     /// Records that a worker has reconciled a key. If the worker `wrote` a revision, the key is not handed out again
     /// until the cache reaches that revision.
     ///

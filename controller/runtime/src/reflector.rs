@@ -27,6 +27,11 @@ pub trait ReflectorCache {
     /// What an update changed.
     type Changes;
 
+    /// The prefix of the keys that the cache holds.
+    fn prefix(&self) -> &str {
+        ROOT
+    }
+
     /// The revision of the cache.
     fn at(&self) -> Revision;
 
@@ -108,9 +113,14 @@ impl<M: ReflectorCache> Reflector<M> {
         };
         let key = match &list.last_key {
             Some(last_key) => key_after(last_key),
-            None => Bytes::from_static(ROOT.as_bytes()),
+            None => Bytes::copy_from_slice(cache.prefix().as_bytes()),
         };
-        Request::List(Range { key, end: prefix_end(ROOT).into(), limit: self.page_size, revision: list.revision })
+        Request::List(Range {
+            key,
+            end: prefix_end(cache.prefix()).into(),
+            limit: self.page_size,
+            revision: list.revision,
+        })
     }
 
     /// Takes the response to [`Request::List`]. After the last page it updates the cache, and returns the changes.

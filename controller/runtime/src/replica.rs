@@ -1,9 +1,7 @@
-//! A replica of a component, which is the scheduler or the controllers. It keeps a cache, takes part in the component's
-//! election, and acts while it is the leader.
+//! A replica of a component. It keeps a cache, takes part in the component's election, and acts while it is the leader.
 //!
 //! A [`Role`] and the elector only decide, and do no I/O. The replica runs both in one loop. Each round asks them for
-//! their next requests, sends each request in a task of its own, and waits for a response, an update of the cache or a
-//! timer.
+//! their next requests, sends them, and waits for a response, an update of the cache or a timer.
 //!
 //! Safety does not depend on this code, since every transaction is guarded by the leader's fencing token and by the
 //! objects that it was computed from. This code provides progress: it retries after broken connections, lost responses
@@ -13,62 +11,42 @@
 //! Each gain or loss of the leadership starts a new *term*, and the role receives no response to a request of an
 //! earlier term.
 
-use crate::clock::Clock;
-use crate::election::Election;
+use crate::elect::{self, Elector};
+use crate::host::{Host, Moment};
+use crate::kv::{Error, Guard, KeyValue, Kv, LeaseId, Outcome, Range, Revision, Txn, key_after};
 use crate::limits::{
-    BEHIND_MS_MAX, FAILURE_PAUSE_MS, MEASURE_MS, READ_MAX, REVOKE_MAX, UNKNOWN_RETRY_MAX, UNKNOWN_RETRY_MIN,
+    BEHIND_MS_MAX, EFFECT_MAX, FAILURE_PAUSE_MS, MEASURE_MS, READ_MAX, REVOKE_MAX, UNKNOWN_RETRY_MAX, UNKNOWN_RETRY_MIN,
 };
 use crate::metrics::Metrics;
-use crate::panics;
+use crate::reflector::ReflectorCache;
 use crate::role::{Next, Role, TxnRequest};
 use crate::watcher::{Update, Watcher};
-use mechi_builtin::controllers::Now;
-use mechi_model::cache::ReflectorCache;
-use mechi_model::elect::{self, Elector};
-use mechi_model::keys::{self, ObjectKey};
-use mechi_model::kv::{Error, Guard, KeyValue, Kv, LeaseId, Outcome, Range, Revision, Txn};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::{sleep, sleep_until, timeout};
 
 /// The shortest sleep of the loop. Work that is due but cannot be done yet must not cause a busy loop.
 const SLEEP_MS_MIN: u64 = 2;
 
 /// Runs a replica until `stop`, and then gives up the leadership, so that another replica takes over at once.
-///
-/// After a panic the replica starts again with a role from `new_role`, as after a crash.
-pub async fn run<K: Kv, R: Role>(
+pub async fn run<K: Kv, H: Host, R: Role>(
     kv: K,
-    mut new_role: impl FnMut() -> R,
-    identity: String,
-    election: Election,
-    metrics: Arc<Metrics>,
-    stop: watch::Receiver<bool>,
-) {
-    loop {
-        let replica = run_once(kv.clone(), new_role(), identity.clone(), election, metrics.clone(), stop.clone());
-        let has_panicked = panics::run_catching_panic(R::COMPONENT, replica).await;
-        if !has_panicked {
-            return;
-        }
-    }
-}
-
-async fn run_once<K: Kv, R: Role>(
-    kv: K,
+    host: H,
     role: R,
-    identity: String,
-    election: Election,
+    elector: Elector,
     metrics: Arc<Metrics>,
-    mut stop: watch::Receiver<bool>,
+    stop: impl Future<Output = ()>,
 ) {
-    let mut replica = Replica::new(kv, role, identity, election, metrics);
+    let mut replica = Replica::new(kv, host.clone(), role, elector, metrics);
+    let mut stop = pin!(stop);
     let mut measured_ms = 0;
 
-    while !*stop.borrow() {
-        let now = replica.clock.now();
+    loop {
+        let now = host.now();
         replica.send_election_request(now);
         replica.follow_leadership();
         replica.run_role(now);
@@ -80,36 +58,40 @@ async fn run_once<K: Kv, R: Role>(
         }
 
         let due_ms = replica.due_ms(now).min(measured_ms + MEASURE_MS);
-        let deadline = replica.clock.at_ms(due_ms);
         tokio::select! {
             biased;
-            // An error means that the sender is gone, because the program ends.
-            changed = stop.changed() => if changed.is_err() { break },
+            () = &mut stop => break,
             update = replica.watcher.next() => replica.on_cache_update(update),
-            Some(joined) = replica.requests.join_next() => replica.on_response(joined),
-            () = sleep_until(deadline) => {}
+            Some(response) = replica.requests.next() => replica.on_response(response),
+            Some(response) = replica.effects.next() => replica.on_response(response),
+            () = host.sleep_until(due_ms) => {}
         }
 
-        while let Some(joined) = replica.requests.try_join_next() {
-            replica.on_response(joined);
+        // A busy watch must not keep these from being polled.
+        while let Some(Some(response)) = replica.requests.next().now_or_never() {
+            replica.on_response(response);
+        }
+        while let Some(Some(response)) = replica.effects.next().now_or_never() {
+            replica.on_response(response);
         }
     }
 
     replica.give_up_leadership().await;
 }
 
-struct Replica<K: Kv, R: Role> {
+struct Replica<K: Kv, H: Host, R: Role> {
     kv: K,
+    host: H,
     role: R,
-    identity: String,
+    /// The name of the election, for metrics and logs.
+    component: String,
     metrics: Arc<Metrics>,
-    clock: Clock,
-    watcher: Watcher<K, R::Cache>,
+    watcher: Watcher<K, H, R::Cache>,
     elector: Elector,
-    /// A third of the lease.
-    election_request_timeout: Duration,
     /// The requests in flight.
-    requests: JoinSet<Response>,
+    requests: FuturesUnordered<BoxFuture<'static, Response>>,
+    /// The running effects of this term.
+    effects: FuturesUnordered<BoxFuture<'static, Response>>,
     is_election_request_in_flight: bool,
     /// Whether a read of objects for the role is in flight.
     is_reading: bool,
@@ -141,6 +123,8 @@ enum Response {
     Written { term: u64, request: TxnRequest, result: Result<Outcome, Error> },
     /// The objects that the role asked for.
     Read { term: u64, items: Vec<KeyValue> },
+    /// An effect of the role has ended.
+    Performed { id: u64, result: Result<Bytes, String> },
     /// The write of [`Replica::advance_lagging_cache`] has ended.
     Touched,
 }
@@ -151,18 +135,18 @@ enum ElectionResponse {
     Campaigned(Result<Outcome, Error>),
 }
 
-impl<K: Kv, R: Role> Replica<K, R> {
-    fn new(kv: K, role: R, identity: String, election: Election, metrics: Arc<Metrics>) -> Self {
+impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
+    fn new(kv: K, host: H, role: R, elector: Elector, metrics: Arc<Metrics>) -> Self {
         Self {
-            watcher: Watcher::new(kv.clone(), R::COMPONENT, metrics.clone()),
-            elector: election.elector(R::COMPONENT, &identity),
-            election_request_timeout: Duration::from_millis(election.lease_ms() / 3),
+            watcher: Watcher::new(kv.clone(), host.clone(), role.new_cache(), elector.component(), metrics.clone()),
+            component: elector.component().to_owned(),
+            elector,
             kv,
+            host,
             role,
-            identity,
             metrics,
-            clock: Clock::new(),
-            requests: JoinSet::new(),
+            requests: FuturesUnordered::new(),
+            effects: FuturesUnordered::new(),
             is_election_request_in_flight: false,
             is_reading: false,
             token: None,
@@ -177,25 +161,26 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 
     /// Sends the elector's next request, if it has one.
-    fn send_election_request(&mut self, now: Now) {
+    fn send_election_request(&mut self, now: Moment) {
         let cache = &self.watcher.cache;
         let Some(request) = self.elector.next_request(R::election(cache), cache.at(), now.ms) else { return };
 
         self.is_election_request_in_flight = true;
         let kv = self.kv.clone();
-        let limit = self.election_request_timeout;
-        self.requests.spawn(async move {
+        let host = self.host.clone();
+        let limit = Duration::from_millis(self.elector.ttl_ms() / 3);
+        self.requests.push(Box::pin(async move {
             let response = match request {
                 elect::Request::Grant(ttl_ms) => {
-                    ElectionResponse::Granted(with_timeout(limit, kv.grant(Duration::from_millis(ttl_ms))).await)
+                    ElectionResponse::Granted(host.timeout(limit, kv.grant(Duration::from_millis(ttl_ms))).await)
                 }
                 elect::Request::KeepAlive(lease) => {
-                    ElectionResponse::KeptAlive(with_timeout(limit, kv.keep_alive(lease)).await)
+                    ElectionResponse::KeptAlive(host.timeout(limit, kv.keep_alive(lease)).await)
                 }
-                elect::Request::Campaign(txn) => ElectionResponse::Campaigned(with_timeout(limit, kv.txn(&txn)).await),
+                elect::Request::Campaign(txn) => ElectionResponse::Campaigned(host.timeout(limit, kv.txn(&txn)).await),
             };
             Response::Election { response, sent_ms: now.ms }
-        });
+        }));
     }
 
     /// Starts a new term if the leadership was gained or lost.
@@ -206,22 +191,29 @@ impl<K: Kv, R: Role> Replica<K, R> {
         }
 
         if let Some(lost) = self.token {
-            tracing::warn!(component = R::COMPONENT, token = lost, "lost the leadership");
+            tracing::warn!(component = self.component, token = lost, "lost the leadership");
         }
         self.token = token;
         self.has_role_begun = false;
         self.term += 1;
+        self.effects.clear();
+        self.newest_revision = 0;
         self.role.end(&mut self.watcher.cache);
 
         if let Some(won) = token {
-            tracing::info!(component = R::COMPONENT, token = won, identity = self.identity, "became the leader");
+            tracing::info!(
+                component = self.component,
+                token = won,
+                identity = self.elector.identity(),
+                "became the leader"
+            );
             // All writes of the former leader are older than the token, so a new list shows them.
             self.watcher.relist("election");
         }
     }
 
     /// Lets the role plan if it may, and sends its requests.
-    fn run_role(&mut self, now: Now) {
+    fn run_role(&mut self, now: Moment) {
         let Some(token) = self.elector.active(now.ms) else { return };
         let is_cache_ready = self.watcher.is_watching() && self.watcher.cache.at() >= token;
         if self.token != Some(token) || !is_cache_ready {
@@ -244,45 +236,63 @@ impl<K: Kv, R: Role> Replica<K, R> {
         {
             self.send_read(keys);
         }
+        while let Some((id, effect)) = self.role.next_effect() {
+            let host = self.host.clone();
+            self.effects.push(Box::pin(async move {
+                let result = tokio::select! {
+                    biased;
+                    result = host.perform(effect) => result,
+                    () = host.sleep(EFFECT_MAX) => Err(format!("it did not end within {EFFECT_MAX:?}")),
+                };
+                Response::Performed { id, result }
+            }));
+        }
     }
 
     /// Sends a transaction of the role after a delay.
     fn send_txn(&mut self, request: TxnRequest, delay: Duration) {
         let (id, txn) = request;
-        let labels = [("component", R::COMPONENT)];
+        let labels = [("component", &*self.component)];
         self.metrics.observe("mechi_control_txn_guards", &labels, txn.guards().len() as f64);
         self.metrics.observe("mechi_control_txn_writes", &labels, txn.writes().len() as f64);
 
         let kv = self.kv.clone();
+        let host = self.host.clone();
         let metrics = self.metrics.clone();
+        let component = self.component.clone();
         let term = self.term;
-        self.requests.spawn(async move {
-            sleep(delay).await;
+        self.requests.push(Box::pin(async move {
+            host.sleep(delay).await;
 
             let sent = Instant::now();
             let result = kv.txn(&txn).await;
-            metrics.observe("mechi_control_txn_duration_seconds", &labels, sent.elapsed().as_secs_f64());
+            metrics.observe(
+                "mechi_control_txn_duration_seconds",
+                &[("component", &component)],
+                sent.elapsed().as_secs_f64(),
+            );
             Response::Written { term, request: (id, txn), result }
-        });
+        }));
     }
 
-    fn send_read(&mut self, keys: Vec<ObjectKey>) {
+    fn send_read(&mut self, keys: Vec<String>) {
         self.is_reading = true;
 
+        let host = self.host.clone();
         let kv = self.kv.clone();
         let term = self.term;
-        self.requests.spawn(async move {
+        self.requests.push(Box::pin(async move {
             // After a failure the role gets no objects, and asks again.
-            let items = with_timeout(READ_MAX, read_objects(&kv, &keys)).await.unwrap_or_default();
+            let items = host.timeout(READ_MAX, read_objects(&kv, &keys)).await.unwrap_or_default();
             Response::Read { term, items }
-        });
+        }));
     }
 
     /// Makes the cache catch up with `newest_revision`, if it has been behind for too long.
     ///
     /// If that revision changed a key outside the watch, the watch would report it only after minutes. So the leader
     /// rewrites its election's key, which every cache watches. This *touch* produces an event at a newer revision.
-    fn advance_lagging_cache(&mut self, now: Now) {
+    fn advance_lagging_cache(&mut self, now: Moment) {
         if self.watcher.cache.at() >= self.newest_revision {
             self.behind_since_ms = None;
             return;
@@ -296,14 +306,15 @@ impl<K: Kv, R: Role> Replica<K, R> {
         }
 
         self.touched_ms = now.ms;
-        let key = keys::election(R::COMPONENT);
-        let txn = Txn::new().fenced(R::COMPONENT, token).put_leased(key, self.identity.clone(), lease);
+        let key = Bytes::from(self.elector.key().to_owned());
+        let fence = Guard::Fence { key: key.clone(), token };
+        let txn = Txn::new().guard(fence).put_leased(key, self.elector.identity().to_owned(), lease);
         let kv = self.kv.clone();
-        self.requests.spawn(async move {
+        self.requests.push(Box::pin(async move {
             // The outcome does not matter: the write is repeated while the cache is behind.
             let _ = kv.txn(&txn).await;
             Response::Touched
-        });
+        }));
     }
 
     /// When to rewrite the election's key; `None` if the cache is not behind.
@@ -313,21 +324,15 @@ impl<K: Kv, R: Role> Replica<K, R> {
 
     /// Passes an update to the role, followed by any further updates that have already arrived.
     fn on_cache_update(&mut self, update: Update<<R::Cache as ReflectorCache>::Changes>) {
-        let now = self.clock.now();
+        let now = self.host.now();
         self.role.cache_updated(&mut self.watcher.cache, update.changes, update.is_list, now);
 
         self.watcher.apply_arrived(|cache, update| self.role.cache_updated(cache, update.changes, update.is_list, now));
     }
 
-    /// Passes a response to the elector or the role. If the request's task has panicked, so does the replica.
-    fn on_response(&mut self, joined: Result<Response, JoinError>) {
-        let now = self.clock.now();
-        let response = match joined {
-            Ok(response) => response,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => return,
-        };
-
+    /// Passes a response to the elector or the role.
+    fn on_response(&mut self, response: Response) {
+        let now = self.host.now();
         match response {
             Response::Election { response, sent_ms } => self.on_election_response(response, sent_ms, now),
             Response::Written { term, request, result } => {
@@ -345,11 +350,12 @@ impl<K: Kv, R: Role> Replica<K, R> {
                     self.send_txn(request, Duration::ZERO);
                 }
             }
+            Response::Performed { id, result } => self.role.effect_ended(id, result, now),
             Response::Touched => {}
         }
     }
 
-    fn on_election_response(&mut self, response: ElectionResponse, sent_ms: u64, now: Now) {
+    fn on_election_response(&mut self, response: ElectionResponse, sent_ms: u64, now: Moment) {
         debug_assert!(self.is_election_request_in_flight, "the elector has one request in flight at a time");
         self.is_election_request_in_flight = false;
 
@@ -357,7 +363,11 @@ impl<K: Kv, R: Role> Replica<K, R> {
             ElectionResponse::Granted(result) => self.elector.granted(result, sent_ms, now.ms),
             ElectionResponse::KeptAlive(result) => {
                 if let Err(error) = &result {
-                    tracing::warn!(component = R::COMPONENT, %error, "the lease was not renewed");
+                    tracing::warn!(component = self.component, %error, "the lease was not renewed");
+                }
+                if result == Err(Error::LeaseNotFound) {
+                    // Either the lease has expired, or this is another cluster, and the watch would not tell.
+                    self.watcher.relist("lease");
                 }
                 self.elector.kept_alive(result, sent_ms, now.ms);
             }
@@ -365,7 +375,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
         }
     }
 
-    fn on_txn_result(&mut self, request: TxnRequest, result: Result<Outcome, Error>, now: Now) {
+    fn on_txn_result(&mut self, request: TxnRequest, result: Result<Outcome, Error>, now: Moment) {
         let (id, txn) = &request;
         let result = result.map(|outcome| with_newest_conflict(txn, outcome));
         if let Ok(Outcome::Committed(revision) | Outcome::Refused { revision, .. }) = &result {
@@ -385,7 +395,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
 
     /// Counts a transaction by its result, and logs an error.
     fn count_txn(&self, txn: &Txn, result: &Result<Outcome, Error>) {
-        let component = ("component", R::COMPONENT);
+        let component = ("component", &*self.component);
         let result_label = match result {
             Ok(Outcome::Committed(_)) => "committed",
             Ok(Outcome::Refused { seen, .. }) => {
@@ -397,11 +407,11 @@ impl<K: Kv, R: Role> Replica<K, R> {
                 "refused"
             }
             Err(Error::Unknown(why)) => {
-                tracing::debug!(component = R::COMPONENT, why, "the outcome of a transaction is unknown");
+                tracing::debug!(component = self.component, why, "the outcome of a transaction is unknown");
                 "unknown"
             }
             Err(error) => {
-                tracing::warn!(component = R::COMPONENT, %error, "a transaction failed");
+                tracing::warn!(component = self.component, %error, "a transaction failed");
                 "failed"
             }
         };
@@ -410,7 +420,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 
     fn count_conflict(&self, guard: &Guard) {
-        let component = ("component", R::COMPONENT);
+        let component = ("component", &*self.component);
         self.metrics.add("mechi_control_txn_conflicts_total", &[component, ("guard", guard.name())], 1.0);
         if matches!(guard, Guard::Fence { .. }) {
             self.metrics.add("mechi_control_fence_rejections_total", &[component], 1.0);
@@ -418,7 +428,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 
     /// When the next round is due, if nothing happens before.
-    fn due_ms(&self, now: Now) -> u64 {
+    fn due_ms(&self, now: Moment) -> u64 {
         let is_acting = self.has_role_begun && self.watcher.is_watching() && self.elector.active(now.ms).is_some();
 
         let election_ms = if self.is_election_request_in_flight { None } else { Some(self.elector.due_ms()) };
@@ -430,11 +440,11 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 
     /// Updates the gauges of the replica and of its role.
-    fn measure(&self, now: Now) {
+    fn measure(&self, now: Moment) {
         let is_leader = self.elector.active(now.ms).is_some();
-        self.metrics.set("leader_election_master_status", &[("name", R::COMPONENT)], f64::from(is_leader));
+        self.metrics.set("leader_election_master_status", &[("name", &*self.component)], f64::from(is_leader));
 
-        let labels = [("component", R::COMPONENT)];
+        let labels = [("component", &*self.component)];
         let cache_revision = self.watcher.cache.at();
         let lag_revisions = (self.newest_revision - cache_revision).max(0);
         let lag_ms = self.behind_since_ms.map_or(0, |since_ms| now.ms - since_ms);
@@ -446,25 +456,18 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 
     /// Revokes the lease, so that another replica takes over at once. Transactions in flight are refused from then on.
-    async fn give_up_leadership(self) {
+    async fn give_up_leadership(mut self) {
+        self.effects.clear();
         let Some(lease) = self.elector.lease() else { return };
 
-        match timeout(REVOKE_MAX, self.kv.revoke(lease)).await {
-            Ok(Ok(())) if self.token.is_some() => {
-                tracing::info!(component = R::COMPONENT, "gave up the leadership")
+        match self.host.timeout(REVOKE_MAX, self.kv.revoke(lease)).await {
+            Ok(()) if self.token.is_some() => tracing::info!(component = self.component, "gave up the leadership"),
+            Ok(()) => {}
+            Err(error) => {
+                tracing::warn!(component = self.component, %error, "the lease was not revoked and will expire")
             }
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(component = R::COMPONENT, %error, "the lease was not revoked and will expire")
-            }
-            Err(_) => tracing::warn!(component = R::COMPONENT, "the lease was not revoked in time and will expire"),
         }
     }
-}
-
-/// Waits for the response to a request. After `limit`, the outcome is unknown.
-async fn with_timeout<T>(limit: Duration, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    timeout(limit, request).await.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned())))
 }
 
 /// The delay before a transaction is sent again. It doubles with each failure in a row.
@@ -478,13 +481,11 @@ fn retry_delay(failure_count: u32) -> Duration {
 /// # Errors
 ///
 /// Returns the first error of [`Kv::range`].
-async fn read_objects<K: Kv>(kv: &K, keys: &[ObjectKey]) -> Result<Vec<KeyValue>, Error> {
+async fn read_objects<K: Kv>(kv: &K, keys: &[String]) -> Result<Vec<KeyValue>, Error> {
     let mut items = Vec::with_capacity(keys.len());
     for key in keys {
-        let key = key.to_string();
-        let next_key = format!("{key}\0");
-
-        let page = kv.range(Range { key: key.into(), end: next_key.into(), limit: 1, revision: 0 }).await?;
+        let range = Range { key: key.clone().into(), end: key_after(key.as_bytes()), limit: 1, revision: 0 };
+        let page = kv.range(range).await?;
         items.extend(page.items);
     }
     Ok(items)

@@ -1,14 +1,14 @@
-//! A *role* is a component, the scheduler or the controllers, that runs in several replicas and acts only in the
-//! elected leader.
+//! A *role* is a component, such as a scheduler or a set of controllers, that runs in several replicas and acts only in
+//! the elected leader.
 //!
 //! A role does no I/O. [`crate::replica`] keeps its cache up to date, tells it when it leads, asks it for transactions,
 //! and gives it their results.
 
+use crate::host::{Effect, Moment};
+use crate::kv::{Error, KeyValue, Outcome, Revision, Txn};
 use crate::metrics::Metrics;
-use mechi_builtin::controllers::Now;
-use mechi_model::cache::ReflectorCache;
-use mechi_model::keys::ObjectKey;
-use mechi_model::kv::{Error, KeyValue, Outcome, Revision, Txn};
+use crate::reflector::ReflectorCache;
+use bytes::Bytes;
 
 /// A transaction and its id, under which the role receives the response.
 pub type TxnRequest = (u64, Txn);
@@ -28,10 +28,10 @@ pub enum Next {
 /// What a component does while it leads.
 pub trait Role: Send + 'static {
     /// The part of the store that the role reads.
-    type Cache: ReflectorCache<Staged: Send, Changes: Send> + Default + Send;
+    type Cache: ReflectorCache<Staged: Send, Changes: Send> + Send;
 
-    /// The name of its election.
-    const COMPONENT: &'static str;
+    /// Creates an empty cache.
+    fn new_cache(&self) -> Self::Cache;
 
     /// Returns the election's key from the cache.
     fn election(cache: &Self::Cache) -> Option<&KeyValue>;
@@ -42,7 +42,7 @@ pub trait Role: Send + 'static {
         cache: &mut Self::Cache,
         changes: <Self::Cache as ReflectorCache>::Changes,
         is_list: bool,
-        now: Now,
+        now: Moment,
     );
 
     /// Begins to lead under this fencing token. The cache is at least as new as the token.
@@ -53,16 +53,16 @@ pub trait Role: Send + 'static {
     fn end(&mut self, cache: &mut Self::Cache);
 
     /// Returns the next transaction, if there is one.
-    fn plan(&mut self, cache: &mut Self::Cache, now: Now) -> Option<TxnRequest>;
+    fn plan(&mut self, cache: &mut Self::Cache, now: Moment) -> Option<TxnRequest>;
 
     /// Names the objects that the role must read from the store before it can plan further.
-    fn objects_to_read(&self) -> Option<Vec<ObjectKey>> {
+    fn objects_to_read(&self) -> Option<Vec<String>> {
         None
     }
 
     /// Receives the objects that [`Role::objects_to_read`] named. Missing objects are left out, and the list is empty
     /// if the store did not answer. Returns the next transaction.
-    fn on_objects_read(&mut self, _: &mut Self::Cache, _: Vec<KeyValue>, _: Now) -> Option<TxnRequest> {
+    fn on_objects_read(&mut self, _: &mut Self::Cache, _: Vec<KeyValue>, _: Moment) -> Option<TxnRequest> {
         None
     }
 
@@ -72,8 +72,16 @@ pub trait Role: Send + 'static {
         cache: &mut Self::Cache,
         request: &TxnRequest,
         result: Result<Outcome, Error>,
-        now: Now,
+        now: Moment,
     ) -> Next;
+
+    /// Returns the next effect to start, with its id. An effect is stopped when the leadership ends.
+    fn next_effect(&mut self) -> Option<(u64, Effect)> {
+        None
+    }
+
+    /// Receives the result of an effect.
+    fn effect_ended(&mut self, _id: u64, _result: Result<Bytes, String>, _: Moment) {}
 
     /// When to plan again, if nothing changes before.
     fn due_ms(&self) -> Option<u64>;

@@ -1,35 +1,37 @@
 //! Keeps a cache up to date, even if connections are lost. It lists, watches, and lists again when history was
 //! compacted.
 //!
-//! The model's [`Reflector`] decides which request comes next, and applies the responses to the cache. The watcher does
+//! The [`Reflector`] decides which request comes next, and applies the responses to the cache. The watcher does
 //! the I/O for it. Its caller waits in a `select!`, which may drop [`Watcher::next`] at any await. To survive that,
-//! each request runs as a task, and the watcher's state holds the task or the open watch.
+//! the watcher's state holds the request in flight or the open watch.
 
-use crate::limits::{BATCHES_MAX, QUIET_MAX, READ_RETRY};
+use crate::host::Host;
+use crate::keys::prefix_end;
+use crate::kv::{Batch, Error, Kv, Page, Range, Watch as _};
+use crate::limits::{BATCHES_MAX, QUIET_MAX, READ_MAX, READ_RETRY};
 use crate::metrics::Metrics;
-use mechi_model::cache::{Reflector, ReflectorCache, Request};
-use mechi_model::keys::{ROOT, prefix_end};
-use mechi_model::kv::{Batch, Error, Kv, Page, Range, Watch as _};
-use std::pin::pin;
+use crate::reflector::{Reflector, ReflectorCache, Request};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
-use tokio::task::{JoinError, JoinHandle};
-use tokio::time::{Instant, sleep_until};
 
-/// A cache with the tasks that keep it up to date.
-pub(crate) struct Watcher<K: Kv, M: ReflectorCache> {
+/// A cache with the requests that keep it up to date.
+pub struct Watcher<K: Kv, H: Host, M: ReflectorCache> {
     kv: K,
+    host: H,
     reflector: Reflector<M>,
-    pub(crate) cache: M,
+    /// The cache.
+    pub cache: M,
     state: State<K>,
     /// No request is sent before this time, because the last one has failed.
-    retry_at: Instant,
+    retry_at_ms: u64,
     /// When the watch was last opened, received a batch, or was checked by `probe_cluster`.
-    received_at: Instant,
+    received_at_ms: u64,
     /// Whether the store has stopped answering. An outage is logged only once.
     is_disconnected: bool,
     /// The name of the cache in metrics and logs.
-    name: &'static str,
+    name: String,
     metrics: Arc<Metrics>,
 }
 
@@ -37,7 +39,7 @@ enum State<K: Kv> {
     /// No request is in flight, and no watch is open.
     Idle,
     /// A page is being listed, or a watch is being opened.
-    Requested(JoinHandle<Response<K>>),
+    Requested(BoxFuture<'static, Response<K>>),
     Watching(K::Watch),
 }
 
@@ -47,63 +49,64 @@ enum Response<K: Kv> {
 }
 
 /// An update of the cache.
-pub(crate) struct Update<C> {
-    pub(crate) changes: C,
+pub struct Update<C> {
+    /// What has changed.
+    pub changes: C,
     /// Whether the update comes from a list rather than a watch. After a list, unchanged objects may need reconciling
     /// too.
-    pub(crate) is_list: bool,
+    pub is_list: bool,
 }
 
-impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
+impl<K: Kv, H: Host, M: ReflectorCache> Watcher<K, H, M> {
     /// Starts with an empty cache; `name` is for metrics and logs.
-    pub(crate) fn new(kv: K, name: &'static str, metrics: Arc<Metrics>) -> Self {
-        let now = Instant::now();
+    pub fn new(kv: K, host: H, cache: M, name: &str, metrics: Arc<Metrics>) -> Self {
         Self {
             kv,
+            host,
             reflector: Reflector::default(),
-            cache: M::default(),
+            cache,
             state: State::Idle,
-            retry_at: now,
-            received_at: now,
+            retry_at_ms: 0,
+            received_at_ms: 0,
             is_disconnected: false,
-            name,
+            name: name.to_owned(),
             metrics,
         }
     }
 
     /// Whether the list has finished, so that the cache is complete and follows the store by watching.
-    pub(crate) fn is_watching(&self) -> bool {
+    pub fn is_watching(&self) -> bool {
         self.reflector.is_watching()
     }
 
     /// Ends the request in flight or the watch, and lists everything again.
-    pub(crate) fn relist(&mut self, cause: &str) {
+    ///
+    /// The list may be older than the cache. Reads are linearizable, so the cluster was then replaced by one with the
+    /// same id.
+    pub fn relist(&mut self, cause: &str) {
         self.count_relist(cause);
-
-        if let State::Requested(request) = std::mem::replace(&mut self.state, State::Idle) {
-            request.abort();
-        }
-        self.reflector.relist();
+        self.state = State::Idle;
+        self.reflector = Reflector::default();
     }
 
     /// Waits for the next update. This is cancellation safe.
-    pub(crate) async fn next(&mut self) -> Update<M::Changes> {
+    pub async fn next(&mut self) -> Update<M::Changes> {
         loop {
             let update = match &mut self.state {
                 State::Idle => {
-                    sleep_until(self.retry_at).await;
+                    self.host.sleep_until(self.retry_at_ms).await;
                     self.state = State::Requested(self.send_request());
                     None
                 }
                 State::Requested(request) => {
-                    let joined = request.await;
-                    self.on_response(joined)
+                    let response = request.await;
+                    self.on_response(response)
                 }
                 State::Watching(watch) => {
                     let batch = tokio::select! {
                         biased;
                         batch = watch.next() => batch,
-                        () = sleep_until(self.received_at + QUIET_MAX) => {
+                        () = self.host.sleep_until(self.received_at_ms + QUIET_MAX.as_millis() as u64) => {
                             self.probe_cluster().await;
                             continue;
                         }
@@ -120,7 +123,7 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
 
     /// Applies the batches of the watch that have already arrived, up to [`BATCHES_MAX`], without waiting. Calls
     /// `on_update` after each.
-    pub(crate) fn apply_arrived(&mut self, mut on_update: impl FnMut(&mut M, Update<M::Changes>)) {
+    pub fn apply_arrived(&mut self, mut on_update: impl FnMut(&mut M, Update<M::Changes>)) {
         for _ in 0..BATCHES_MAX {
             let Some(batch) = self.arrived_batch() else { return };
             let Some(update) = self.on_batch(batch) else { return };
@@ -131,38 +134,40 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
     /// Polls the watch once.
     fn arrived_batch(&mut self) -> Option<Result<Batch, Error>> {
         let State::Watching(watch) = &mut self.state else { return None };
-
-        let next = pin!(watch.next());
-        match next.poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(batch) => Some(batch),
-            Poll::Pending => None,
-        }
+        watch.next().now_or_never()
     }
 
-    fn send_request(&self) -> JoinHandle<Response<K>> {
+    fn send_request(&self) -> BoxFuture<'static, Response<K>> {
         let kv = self.kv.clone();
         let request = self.reflector.next_request(&self.cache);
+        let (key, end) = self.keys();
 
-        tokio::spawn(async move {
+        Box::pin(async move {
             match request {
                 Request::List(range) => Response::Page(kv.range(range).await),
-                Request::Watch(from) => Response::Watch(kv.watch(ROOT.into(), prefix_end(ROOT).into(), from).await),
+                Request::Watch(from) => Response::Watch(kv.watch(key, end, from).await),
             }
         })
     }
 
+    /// The first key and the end of the cache's range.
+    fn keys(&self) -> (Bytes, Bytes) {
+        let prefix = self.cache.prefix();
+        (prefix.to_owned().into(), prefix_end(prefix).into())
+    }
+
     /// Takes the response to the request in flight. Returns an update if it was the last page of a list.
-    fn on_response(&mut self, joined: Result<Response<K>, JoinError>) -> Option<Update<M::Changes>> {
+    fn on_response(&mut self, response: Response<K>) -> Option<Update<M::Changes>> {
         self.state = State::Idle;
 
-        match joined {
-            Ok(Response::Page(page)) => return self.on_page(page),
-            Ok(Response::Watch(Ok(watch))) => {
+        match response {
+            Response::Page(page) => return self.on_page(page),
+            Response::Watch(Ok(watch)) => {
                 self.state = State::Watching(watch);
-                self.received_at = Instant::now();
+                self.received_at_ms = self.host.now().ms;
             }
-            Ok(Response::Watch(Err(error))) => self.retry_later(error),
-            Err(error) => self.retry_later(Error::Unavailable(error.to_string())),
+            // The reflector must learn of a compaction.
+            Response::Watch(Err(error)) => return self.on_batch(Err(error)),
         }
         None
     }
@@ -187,7 +192,7 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
     }
 
     fn on_batch(&mut self, batch: Result<Batch, Error>) -> Option<Update<M::Changes>> {
-        self.received_at = Instant::now();
+        self.received_at_ms = self.host.now().ms;
 
         match self.reflector.watched(&mut self.cache, batch) {
             Ok(changes) => {
@@ -212,7 +217,7 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
             tracing::warn!(cache = self.name, %error, "the store does not respond");
         }
 
-        self.retry_at = Instant::now() + READ_RETRY;
+        self.retry_at_ms = self.host.now().ms + READ_RETRY.as_millis() as u64;
     }
 
     fn mark_connected(&mut self) {
@@ -223,27 +228,19 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
     }
 
     fn count_relist(&self, cause: &str) {
-        self.metrics.add("mechi_control_relists_total", &[("copy", self.name), ("cause", cause)], 1.0);
+        self.metrics.add("mechi_control_relists_total", &[("copy", &self.name), ("cause", cause)], 1.0);
     }
 
-    /// Checks the cluster's id after a long silence. If another cluster has taken over the address, the watch may stay
+    /// Checks the cluster after a long silence. If another cluster has taken over the address, the watch may stay
     /// silent instead of failing.
     async fn probe_cluster(&mut self) {
-        let range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: 1, revision: 0 };
-        let response = self.kv.range(range).await;
-        self.received_at = Instant::now();
+        let (key, end) = self.keys();
+        let response = self.host.timeout(READ_MAX, self.kv.range(Range { key, end, limit: 1, revision: 0 })).await;
+        self.received_at_ms = self.host.now().ms;
 
-        if response.is_ok_and(|page| page.cluster_id != self.cache.cluster_id()) {
+        if response.is_ok_and(|page| page.cluster_id != self.cache.cluster_id() || page.revision < self.cache.at()) {
             tracing::warn!(cache = self.name, "another cluster responds, listing everything again");
             self.relist("cluster");
-        }
-    }
-}
-
-impl<K: Kv, M: ReflectorCache> Drop for Watcher<K, M> {
-    fn drop(&mut self) {
-        if let State::Requested(request) = &self.state {
-            request.abort();
         }
     }
 }

@@ -39,7 +39,8 @@ impl Clock {
     }
 }
 
-fn ahead_ms() -> u64 {
+/// By how many milliseconds [`advance`] has moved the clocks.
+pub fn ahead_ms() -> u64 {
     AHEAD_SECONDS.load(Relaxed) * 1_000
 }
 

@@ -11,7 +11,7 @@ use crate::events::Events;
 use crate::limits::{KEYS_MAX, PANIC_PAUSE, PLANS_MAX, UNREADABLE_NAMED_MAX};
 use crate::metrics::Metrics;
 use crate::panics;
-use crate::role::{Next, Role, TxnRequest};
+use crate::replica::Component;
 use crate::selection::Selection;
 use mechi_builtin::controllers::dispatch::{Dispatcher, PlanResult, Task};
 use mechi_builtin::controllers::reconciler::Reconciler;
@@ -20,6 +20,8 @@ use mechi_model::cache::{Cache, Change, Changes, Object};
 use mechi_model::keys::{self, Kind};
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision, Txn};
 use mechi_model::queue::Priority;
+use mechi_runtime::host::Moment;
+use mechi_runtime::role::{Next, Role, TxnRequest};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
@@ -122,16 +124,22 @@ impl Controllers {
     }
 }
 
+impl Component for Controllers {
+    const NAME: &'static str = COMPONENT;
+}
+
 impl Role for Controllers {
     type Cache = Cache;
 
-    const COMPONENT: &'static str = COMPONENT;
+    fn new_cache(&self) -> Cache {
+        Cache::default()
+    }
 
     fn election(cache: &Cache) -> Option<&KeyValue> {
         cache.coord(&keys::election(COMPONENT))
     }
 
-    fn cache_updated(&mut self, cache: &mut Cache, changes: Changes, is_list: bool, _: Now) {
+    fn cache_updated(&mut self, cache: &mut Cache, changes: Changes, is_list: bool, _: Moment) {
         // A standby replica queues nothing. When it becomes the leader, it reviews every object.
         if self.token.is_none() {
             return;
@@ -162,7 +170,8 @@ impl Role for Controllers {
         self.in_flight.clear();
     }
 
-    fn plan(&mut self, cache: &mut Cache, now: Now) -> Option<TxnRequest> {
+    fn plan(&mut self, cache: &mut Cache, now: Moment) -> Option<TxnRequest> {
+        let now = Now::from(now);
         let token = self.token?;
         self.has_yielded = false;
         if self.in_flight.len() >= PLANS_MAX {
@@ -188,7 +197,8 @@ impl Role for Controllers {
         None
     }
 
-    fn answered(&mut self, _: &mut Cache, request: &TxnRequest, result: Result<Outcome, Error>, now: Now) -> Next {
+    fn answered(&mut self, _: &mut Cache, request: &TxnRequest, result: Result<Outcome, Error>, now: Moment) -> Next {
+        let now = Now::from(now);
         let (id, _) = request;
         let Some(plan) = self.in_flight.get_mut(id) else { return Next::Nothing };
 

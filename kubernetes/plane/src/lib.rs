@@ -2,14 +2,14 @@
 //!
 //! | job | modules |
 //! | --- | --- |
-//! | connect to the store, and follow it | `store`, `migrate`, `watcher` |
-//! | take part in an election, and run a role as its leader | `election`, `role`, `replica` |
+//! | connect to the store | `store`, `migrate` |
+//! | take part in an election, and run a role as its leader | `election`, `replica` |
 //! | the roles | `scheduler`, `controllers`, with `selection` and `events` |
 //! | simulate nodes | `nodes`, with `shape` and `journal` |
 //! | check the store's history | `audit` |
 //! | run a whole control plane | `local` in one process, `demo` in several |
 //! | search for an operator's bugs | `explore` |
-//! | log, measure and bound all that | `log`, `panics`, `metrics`, `http`, `address`, `limits` |
+//! | log and bound all that | `log`, `panics`, `address`, `limits` |
 #![allow(missing_docs, reason = "clap would print the comment of a struct of flags as help")]
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -19,8 +19,6 @@ pub mod log;
 mod panics;
 pub mod store;
 pub mod migrate;
-mod watcher;
-pub mod role;
 pub mod election;
 pub mod replica;
 pub mod scheduler;
@@ -34,10 +32,10 @@ pub mod audit;
 pub mod demo;
 pub mod local;
 pub mod explore;
-pub mod metrics;
-pub mod http;
 #[cfg(test)]
 mod tests;
+
+pub use mechi_runtime::{http, metrics};
 
 use mechi_apiserver::clock;
 use std::sync::OnceLock;

@@ -1,11 +1,9 @@
 //! The program's bounds: timeouts, concurrency, sizes of requests.
 
+pub(crate) use mechi_runtime::limits::{MEASURE_MS, READ_RETRY, REVOKE_MAX};
 use std::time::Duration;
 
 // Replicas and their roles.
-
-/// Wait before another read from a store that did not answer.
-pub(crate) const READ_RETRY: Duration = Duration::from_millis(200);
 
 /// Interval at which a migration checks whether a replica still leads.
 pub(crate) const MIGRATE_LEADER_POLL: Duration = Duration::from_millis(500);
@@ -16,42 +14,14 @@ pub(crate) const MIGRATE_WAIT_MAX: Duration = Duration::from_secs(9);
 /// The most unparsable objects that the controllers log by name at once. The rest are only counted.
 pub(crate) const UNREADABLE_NAMED_MAX: usize = 10;
 
-/// A watcher that received nothing for this long checks the cluster's id.
-pub(crate) const QUIET_MAX: Duration = Duration::from_secs(10);
-
-/// Batches of a watch that are processed in a row.
-pub(crate) const BATCHES_MAX: usize = 64;
-
 /// The allowed TTLs of an election's lease. The lower bound is etcd's minimum.
 pub(crate) const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=3_600;
 
 /// Timeout of a request for the nodes' heartbeat.
 pub(crate) const HEARTBEAT_ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// Timeout for reading the objects that a role asked for.
-pub(crate) const READ_MAX: Duration = Duration::from_secs(2);
-
-/// Timeout for revoking the leader's lease at the end.
-pub(crate) const REVOKE_MAX: Duration = Duration::from_secs(2);
-
-/// Wait before a transaction with an unknown outcome is sent again; doubled each time.
-pub(crate) const UNKNOWN_RETRY_MIN: Duration = Duration::from_millis(50);
-
-/// The longest wait before a transaction with an unknown outcome is sent again.
-pub(crate) const UNKNOWN_RETRY_MAX: Duration = Duration::from_secs(2);
-
-/// Pause in milliseconds after a transaction that the store did not execute.
-pub(crate) const FAILURE_PAUSE_MS: u64 = 200;
-
 /// The wait before a component that panicked is restarted, or a reconcile that panicked is repeated.
 pub(crate) const PANIC_PAUSE: Duration = Duration::from_secs(1);
-
-/// How many milliseconds a leader's cache may lag behind the newest known revision. The leader then writes a key, to
-/// force a watch event.
-pub(crate) const BEHIND_MS_MAX: u64 = 1_000;
-
-/// Interval at which a role updates its gauges, in milliseconds.
-pub(crate) const MEASURE_MS: u64 = 1_000;
 
 /// The controllers' plans in flight.
 pub(crate) const PLANS_MAX: usize = 32;
@@ -60,15 +30,6 @@ pub(crate) const PLANS_MAX: usize = 32;
 pub(crate) const KEYS_MAX: usize = 1_000;
 
 // Metrics, nodes, audits, and the control plane in memory.
-
-/// Open connections for metrics.
-pub(crate) const SCRAPES_MAX: usize = 16;
-
-/// Bytes of a request for metrics.
-pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 10;
-
-/// Timeout of a request for metrics.
-pub(crate) const SCRAPE_MAX: Duration = Duration::from_secs(5);
 
 /// Simulated nodes of one process.
 pub const NODES_MAX: usize = 100_000;

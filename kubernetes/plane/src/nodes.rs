@@ -11,7 +11,6 @@ use crate::journal::Journal;
 use crate::limits::{HEARTBEAT_ANSWER_MAX, MEASURE_MS, NODE_LABELS_MAX};
 use crate::metrics::Metrics;
 use crate::panics;
-use crate::watcher::Watcher;
 use mechi_apiserver::faults::Outage;
 use mechi_builtin::simulated_nodes::{Fleet, HEARTBEAT_TTL_MS, HOSTNAME, SIMULATED};
 use mechi_model::cache::Cache;
@@ -19,6 +18,8 @@ use mechi_model::client::validate;
 use mechi_model::kv::{Error, Kv, LeaseId};
 use mechi_model::types::meta::ObjectMeta;
 use mechi_model::types::selector::Labels;
+use mechi_runtime::host::Machine;
+use mechi_runtime::watcher::Watcher;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -73,7 +74,7 @@ async fn run_once<K: Kv>(
     mut stop: watch::Receiver<bool>,
 ) {
     let clock = Clock::new();
-    let mut watcher: Watcher<K, Cache> = Watcher::new(kv.clone(), "nodes", metrics.clone());
+    let mut watcher = Watcher::new(kv.clone(), Machine::default(), Cache::default(), "nodes", metrics.clone());
     let (grants_tx, mut grants_rx) = mpsc::channel(GRANTS_CAPACITY);
     let _lease_tasks = spawn_lease_tasks(&kv, fleet.groups(), &grants_tx);
     let mut in_flight = JoinSet::new();

@@ -6,7 +6,7 @@
 use crate::events::Events;
 use crate::limits::MEASURE_MS;
 use crate::metrics::Metrics;
-use crate::role::{Next, Role, TxnRequest};
+use crate::replica::Component;
 use mechi_builtin::audit::queues;
 use mechi_builtin::controllers::Now;
 use mechi_builtin::scheduler::cache::{CacheEvent, SchedulerCache};
@@ -14,6 +14,8 @@ use mechi_builtin::scheduler::{COMPONENT, Scheduler as Engine};
 use mechi_model::client::defaults::SCHEDULER;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision};
+use mechi_runtime::host::Moment;
+use mechi_runtime::role::{Next, Role, TxnRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -111,16 +113,23 @@ impl Scheduler {
     }
 }
 
+impl Component for Scheduler {
+    const NAME: &'static str = COMPONENT;
+}
+
 impl Role for Scheduler {
     type Cache = SchedulerCache;
 
-    const COMPONENT: &'static str = COMPONENT;
+    fn new_cache(&self) -> SchedulerCache {
+        SchedulerCache::default()
+    }
 
     fn election(cache: &SchedulerCache) -> Option<&KeyValue> {
         cache.election(COMPONENT)
     }
 
-    fn cache_updated(&mut self, cache: &mut SchedulerCache, events: Vec<CacheEvent>, _: bool, now: Now) {
+    fn cache_updated(&mut self, cache: &mut SchedulerCache, events: Vec<CacheEvent>, _: bool, now: Moment) {
+        let now = Now::from(now);
         self.track_pending(&events, now);
         self.engine.cache_changed(cache, &events, now);
         self.audit_queues(cache, now);
@@ -135,7 +144,8 @@ impl Role for Scheduler {
         self.engine.reset(cache);
     }
 
-    fn plan(&mut self, cache: &mut SchedulerCache, now: Now) -> Option<TxnRequest> {
+    fn plan(&mut self, cache: &mut SchedulerCache, now: Moment) -> Option<TxnRequest> {
+        let now = Now::from(now);
         let token = self.token?;
         let started = Instant::now();
         let request = self.engine.plan(cache, token, now);
@@ -148,11 +158,12 @@ impl Role for Scheduler {
         request
     }
 
-    fn objects_to_read(&self) -> Option<Vec<ObjectKey>> {
-        self.engine.victims()
+    fn objects_to_read(&self) -> Option<Vec<String>> {
+        Some(self.engine.victims()?.iter().map(ObjectKey::to_string).collect())
     }
 
-    fn on_objects_read(&mut self, cache: &mut SchedulerCache, items: Vec<KeyValue>, now: Now) -> Option<TxnRequest> {
+    fn on_objects_read(&mut self, cache: &mut SchedulerCache, items: Vec<KeyValue>, now: Moment) -> Option<TxnRequest> {
+        let now = Now::from(now);
         self.engine.preempt(cache, &items, self.token?, now)
     }
 
@@ -161,8 +172,9 @@ impl Role for Scheduler {
         cache: &mut SchedulerCache,
         request: &TxnRequest,
         result: Result<Outcome, Error>,
-        now: Now,
+        now: Moment,
     ) -> Next {
+        let now = Now::from(now);
         let (id, _) = request;
         let was_not_executed = result.as_ref().is_err_and(|error| !matches!(error, Error::Unknown(_)));
         if matches!(result, Ok(Outcome::Committed(_))) {

@@ -3,10 +3,8 @@
 use crate::clock;
 use crate::controllers::Controllers;
 use crate::metrics::Metrics;
-use crate::role::{Next, Role, TxnRequest};
 use crate::scheduler::Scheduler;
 use crate::{audit, nodes, replica};
-use mechi_builtin::controllers::Now;
 use mechi_builtin::simulated_nodes::{Fleet, NodeTemplate};
 use mechi_model::cache::{Cache, Changes};
 use mechi_model::client::change::{Deletion, UpdateScope};
@@ -17,6 +15,8 @@ use mechi_model::types::node::{Namespace, Node};
 use mechi_model::types::pod::Pod;
 use mechi_model::types::quantity::Quantity;
 use mechi_model::types::workload::Deployment;
+use mechi_runtime::host::Moment;
+use mechi_runtime::role::{Next, Role, TxnRequest};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -183,16 +183,22 @@ async fn a_deployment_is_created_scaled_and_deleted_across_changes_of_the_leader
 /// A role that panics at its first list, unless it has a file to create.
 struct Fragile(Option<std::path::PathBuf>);
 
+impl replica::Component for Fragile {
+    const NAME: &'static str = "fragile";
+}
+
 impl Role for Fragile {
     type Cache = Cache;
 
-    const COMPONENT: &'static str = "fragile";
+    fn new_cache(&self) -> Cache {
+        Cache::default()
+    }
 
     fn election(_: &Cache) -> Option<&KeyValue> {
         None
     }
 
-    fn cache_updated(&mut self, _: &mut Cache, _: Changes, _: bool, _: Now) {
+    fn cache_updated(&mut self, _: &mut Cache, _: Changes, _: bool, _: Moment) {
         std::fs::write(self.0.as_ref().expect("an odd object"), "").expect("written");
     }
 
@@ -200,11 +206,11 @@ impl Role for Fragile {
 
     fn end(&mut self, _: &mut Cache) {}
 
-    fn plan(&mut self, _: &mut Cache, _: Now) -> Option<TxnRequest> {
+    fn plan(&mut self, _: &mut Cache, _: Moment) -> Option<TxnRequest> {
         None
     }
 
-    fn answered(&mut self, _: &mut Cache, _: &TxnRequest, _: Result<Outcome, Error>, _: Now) -> Next {
+    fn answered(&mut self, _: &mut Cache, _: &TxnRequest, _: Result<Outcome, Error>, _: Moment) -> Next {
         Next::Nothing
     }
 

@@ -4,6 +4,91 @@
 //! revisions, so a [`Reflector`] keeps one [`Cache`] up to date for all reconcilers of a process. The cache may lag
 //! behind the store. This is safe, because a transaction commits only if the objects that it guards are unchanged.
 //!
+//! # A controller for these kinds
+//!
+//! A controller follows the store in a cache, queues the keys of the objects that change, and reconciles each key with
+//! a transaction. The cache may be stale, so the transaction guards what it was computed from. This controller gives
+//! every pod a label:
+//!
+//! ```
+//! # use mechi_model as mechi_controller;
+//! use mechi_controller::api::change::{self, UpdateScope};
+//! use mechi_controller::api::{self, Api, status::Status};
+//! use mechi_controller::cache::{Cache, Reflector, ReflectorCache, Request};
+//! use mechi_controller::keys::{Kind, ObjectKey, ROOT, prefix_end};
+//! use mechi_controller::kv::{Kv, Local, Outcome, Txn, Watch};
+//! use mechi_controller::queue::{Priority, Queue};
+//! use mechi_controller::types::{node::Namespace, pod::Pod, time::Time};
+//!
+//! /// Builds the transaction that brings a pod to its desired state; `None` if it is there already, or gone.
+//! fn reconcile(cache: &Cache, key: &ObjectKey) -> Result<Option<Txn>, Status> {
+//!     let Some(pod) = cache.get::<Pod>(key.namespace(), key.name()) else { return Ok(None) };
+//!     let mut desired = pod.to_object();
+//!     desired.metadata.labels.insert("team".into(), key.namespace().into());
+//!     change::update(pod, desired, UpdateScope::Spec)
+//! }
+//!
+//! # tokio::runtime::Runtime::new()?.block_on(async {
+//! // A store in memory, with one pod.
+//! let store = Local::new(1);
+//! let objects = Api::new(store.clone());
+//! let now = Time(1_800_000_000);
+//! let is_strict = true;
+//! objects.create(api::read::<Namespace>(br#"{"metadata": {"name": "shop"}}"#, is_strict)?, now).await?;
+//! let pod = br#"{
+//!     "metadata": {"namespace": "shop", "name": "web"},
+//!     "spec": {"containers": [{"name": "web", "image": "web:1"}]}
+//! }"#;
+//! objects.create(api::read::<Pod>(pod, is_strict)?, now).await?;
+//!
+//! let mut cache = Cache::default();
+//! let mut reflector = Reflector::default();
+//! let mut queue = Queue::default();
+//! let now_ms = 0;
+//!
+//! // A real controller loops for ever. This one stops when its cache shows the label.
+//! while !cache.all::<Pod>().any(|pod| pod.metadata.labels.contains_key("team")) {
+//!     // 1. Follow the store: first with a list, and then with a watch.
+//!     let changes = match reflector.next_request(&cache) {
+//!         Request::List(range) => reflector.listed(&mut cache, store.range(range).await)?.unwrap_or_default(),
+//!         Request::Watch(from) => {
+//!             let mut watch = store.watch(ROOT.into(), prefix_end(ROOT).into(), from).await?;
+//!             reflector.watched(&mut cache, watch.next().await)?
+//!         }
+//!     };
+//!
+//!     // 2. Queue the pods that have changed.
+//!     for changed in changes.objects {
+//!         if changed.key.kind == Kind::Pod {
+//!             queue.add(changed.key, Priority::Change);
+//!         }
+//!     }
+//!     queue.reached(cache.at());
+//!
+//!     // 3. Reconcile them.
+//!     while let Some(key) = queue.take(now_ms) {
+//!         let Some(txn) = reconcile(&cache, &key)? else {
+//!             queue.done(&key, None);
+//!             continue;
+//!         };
+//!         match store.txn(&txn).await? {
+//!             Outcome::Committed(revision) => queue.done(&key, Some(revision)),
+//!             // The pod has changed since the cache saw it. The watch delivers that change, which queues it again.
+//!             Outcome::Refused { .. } => queue.done(&key, None),
+//!         }
+//!     }
+//! }
+//!
+//! assert_eq!(objects.get::<Pod>("shop", "web").await?.metadata.labels["team"], "shop");
+//! # anyhow::Ok(()) })?;
+//! # anyhow::Ok(())
+//! ```
+//!
+//! On Mechi or etcd, replace `Local` by [`Etcd`](crate::kv::Etcd), and first call
+//! [`format::check`](crate::format::check). A controller for production keeps its watch open, retries after errors, and
+//! with several replicas fences its transactions by an [election](crate::elect). Restart it after you have replaced the
+//! cluster, which a watch does not notice.
+//!
 //! # Invariants
 //!
 //! - The changes of one revision are applied to the cache atomically.

@@ -9,7 +9,6 @@ use crate::clock;
 use crate::limits::STORE_START_MAX;
 use crate::metrics::Metrics;
 use crate::store::Store;
-use crate::watcher::Watcher;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use mechi_model::cache::Cache;
@@ -18,6 +17,8 @@ use mechi_model::keys::ROOT;
 use mechi_model::kv::{Etcd, Kv as _, Range};
 use mechi_model::types::node::Namespace;
 use mechi_model::types::workload::Deployment;
+use mechi_runtime::host::Machine;
+use mechi_runtime::watcher::Watcher;
 use process::{Folder, Process, free_ports};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -176,7 +177,8 @@ async fn roll_out(
     store: &mut Process,
     clients: &mut [Process],
 ) -> Result<Duration> {
-    let mut watcher: Watcher<Etcd, Cache> = Watcher::new(kv.clone(), "demo", Arc::new(Metrics::default()));
+    let mut watcher =
+        Watcher::new(kv.clone(), Machine::default(), Cache::default(), "demo", Arc::new(Metrics::default()));
     let api = Api::new(kv.clone());
     api.create(namespace()?, clock::now()).await?;
 

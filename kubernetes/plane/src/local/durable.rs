@@ -9,17 +9,18 @@ use super::roles::spawn_roles;
 use crate::election::Election;
 use crate::limits::{DURABLE_NODES_POLL, DURABLE_NODES_WAIT_MAX, DURABLE_STORE_POLL, REVOKE_MAX};
 use crate::metrics::Metrics;
-use crate::role::{Next, Role, TxnRequest};
+use crate::replica::Component;
 use crate::store::Store;
 use crate::{nodes, replica};
 use anyhow::{Context as _, Result, ensure};
 use mechi_apiserver::{ApiServer, Options};
-use mechi_builtin::controllers::Now;
 use mechi_model::cache::ReflectorCache;
 use mechi_model::json::Json;
 use mechi_model::keys::{self, Kind, ObjectKey};
 use mechi_model::kv::{Batch, Error, Etcd, KeyValue, Kv, Outcome, Page, Range, Revision, WatchEvent};
 use mechi_node::{Network, network_around};
+use mechi_runtime::host::Moment;
+use mechi_runtime::role::{Next, Role, TxnRequest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -127,7 +128,7 @@ async fn wait_for_nodes(kv: &Etcd, nodes: &Nodes, identity: &str) -> Result<(), 
     for name in nodes.names() {
         let key = ObjectKey::new(Kind::Node, "", &name).to_string();
         while read(kv, &key).await?.items.is_empty() {
-            let leader = read(kv, &keys::election(SimulatedNodes::COMPONENT)).await?;
+            let leader = read(kv, &keys::election(SimulatedNodes::NAME)).await?;
             if leader.items.first().is_some_and(|leader| leader.value != identity.as_bytes()) {
                 return Ok(());
             }
@@ -165,16 +166,22 @@ struct SimulatedNodes {
     running: Option<watch::Sender<bool>>,
 }
 
+impl Component for SimulatedNodes {
+    const NAME: &'static str = "nodes";
+}
+
 impl Role for SimulatedNodes {
     type Cache = ElectionOnly;
 
-    const COMPONENT: &'static str = "nodes";
+    fn new_cache(&self) -> ElectionOnly {
+        ElectionOnly::default()
+    }
 
     fn election(cache: &ElectionOnly) -> Option<&KeyValue> {
         cache.election.as_ref()
     }
 
-    fn cache_updated(&mut self, _: &mut ElectionOnly, (): (), _: bool, _: Now) {}
+    fn cache_updated(&mut self, _: &mut ElectionOnly, (): (), _: bool, _: Moment) {}
 
     fn begin(&mut self, _: &mut ElectionOnly, _: Revision) {
         let (running, stop) = watch::channel(false);
@@ -186,11 +193,11 @@ impl Role for SimulatedNodes {
         self.running = None;
     }
 
-    fn plan(&mut self, _: &mut ElectionOnly, _: Now) -> Option<TxnRequest> {
+    fn plan(&mut self, _: &mut ElectionOnly, _: Moment) -> Option<TxnRequest> {
         None
     }
 
-    fn answered(&mut self, _: &mut ElectionOnly, _: &TxnRequest, _: Result<Outcome, Error>, _: Now) -> Next {
+    fn answered(&mut self, _: &mut ElectionOnly, _: &TxnRequest, _: Result<Outcome, Error>, _: Moment) -> Next {
         Next::Nothing
     }
 
@@ -222,7 +229,7 @@ impl ReflectorCache for ElectionOnly {
     }
 
     fn stage(&self, staged: &mut Option<KeyValue>, _: u64, page: Vec<KeyValue>) {
-        let key = keys::election(SimulatedNodes::COMPONENT);
+        let key = keys::election(SimulatedNodes::NAME);
         if let Some(election) = page.into_iter().find(|item| item.key == key) {
             *staged = Some(election);
         }
@@ -233,7 +240,7 @@ impl ReflectorCache for ElectionOnly {
     }
 
     fn apply(&mut self, batch: Batch) {
-        let key = keys::election(SimulatedNodes::COMPONENT);
+        let key = keys::election(SimulatedNodes::NAME);
         for event in batch.events {
             if event.revision() > self.at && *event.key() == key {
                 self.election = if let WatchEvent::Put(election) = event { Some(election) } else { None };
