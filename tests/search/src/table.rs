@@ -71,6 +71,7 @@ pub const TABLE: &[SeededTest] = &[
     row("member images",      "crash_images", "every_power_cut_leaves",                        Deterministic, 0, 12),
     row("controllers",        "controllers",  "all_controllers_converge",                      Deterministic, 1, 109),
     row("workloads",          "controllers",  "workload_controllers_converge",                 Deterministic, 0, 12),
+    row("own types",          "library",      "own_types_stay_safe",                           Deterministic, 0, 3),
     row("scheduler",          "scheduler",    "schedulers_converge",                           Deterministic, 0, 12),
     row("topology",           "scheduler",    "schedulers_keep_constraints",                   Deterministic, 0, 12),
     row("membership",         "membership",   "members_change_under_faults_without",           Deterministic, 0, 11),

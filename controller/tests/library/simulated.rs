@@ -1,0 +1,72 @@
+//! Correct controllers under the simulation's faults.
+
+use crate::shop::{self, Job, Outside, PREFIX, Pool, Worker, job_count, keep_size};
+use mechi_controller::{ControlPlane, Object, Result, Step, find_failure, simulate};
+use std::time::{Duration, UNIX_EPOCH};
+
+#[test]
+fn own_types_stay_safe_and_converge() {
+    simulate(mechi_harness::size::seeds(300, 20_000), shop::scenario);
+}
+
+#[test]
+fn without_stamps_the_simulation_finds_wrong_writes() {
+    let failure = find_failure(0..300, |simulation| {
+        simulation.ignore_stamps();
+        shop::scenario(simulation)
+    });
+    let failure = failure.expect("a wrong write");
+    assert!(failure.cause.starts_with("the invariant"), "{failure}");
+}
+
+#[test]
+fn a_pool_that_needs_many_transactions_is_filled_placed_and_collected() {
+    simulate(0..3, |simulation| {
+        simulation.start(shop::plane(&Outside::default()));
+        simulation.always("no surplus", |state| job_count(state, "web") <= 400);
+        for number in 0..100 {
+            simulation.create(&Object::new(format!("w{number}"), Worker { cpus: 3 }))?;
+        }
+        simulation.create(&Object::new("web", Pool { size: 400 }))?;
+        simulation.settle();
+        let jobs = simulation.state().list::<Job>();
+        assert_eq!((jobs.len(), jobs.iter().filter(|job| job.labels.contains_key("worker")).count()), (400, 300));
+
+        simulation.delete::<Pool>("web")?;
+        simulation.settle();
+        assert!(simulation.state().list::<Job>().is_empty() && simulation.state().list::<Pool>().is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+fn two_programs_with_elections_of_their_own_never_exceed_a_size() {
+    simulate(0..50, |simulation| {
+        simulation.start(ControlPlane::new(PREFIX).controller(keep_size));
+        simulation.start(ControlPlane::new(PREFIX).named("other").controller(keep_size));
+        simulation.always("no surplus", |state| job_count(state, "web") <= 3);
+        Ok(simulation.create(&Object::new("web", Pool { size: 3 }))?)
+    });
+}
+
+#[test]
+fn a_timer_runs_a_reconcile_again() {
+    const DEADLINE: Duration = Duration::from_secs(1_800_000_050);
+    fn expire(step: &mut Step, pool: &Object<Pool>) -> Result {
+        match (UNIX_EPOCH + DEADLINE).duration_since(step.now()) {
+            Ok(time) => step.again_after(time),
+            Err(_) => step.delete(pool)?,
+        }
+        Ok(())
+    }
+
+    simulate(0..20, |simulation| {
+        simulation.start(ControlPlane::new(PREFIX).controller(expire));
+        simulation.create(&Object::new("web", Pool { size: 0 }))?;
+        simulation.wait(Duration::from_secs(30));
+        assert!(simulation.state().get::<Pool>("web").is_some());
+        simulation.settle();
+        assert!(simulation.state().get::<Pool>("web").is_none());
+        Ok(())
+    });
+}
