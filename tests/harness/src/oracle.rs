@@ -111,6 +111,11 @@ pub fn mechi_control() -> PathBuf {
     built_program("mechi-control", "MECHI_CONTROL_BIN", "mechi-control")
 }
 
+/// The example `jobs` of this build.
+pub fn jobs() -> PathBuf {
+    built_program("jobs", "MECHI_JOBS_BIN", "mechi-jobs")
+}
+
 /// Finds a program of this build. The environment `variable` overrides the path.
 fn built_program(name: &str, variable: &str, package: &str) -> PathBuf {
     if let Some(path) = std::env::var_os(variable) {

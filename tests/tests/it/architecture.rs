@@ -32,18 +32,8 @@ fn sources() -> BTreeMap<String, String> {
     }
     let root = root();
     let mut found = BTreeMap::new();
-    let folders = [
-        "benches",
-        "client",
-        "common",
-        "controller",
-        "examples/quickstart",
-        "jepsen",
-        "kubernetes",
-        "proto",
-        "server",
-        "tests",
-    ];
+    let folders =
+        ["benches", "client", "common", "controller", "examples", "jepsen", "kubernetes", "proto", "server", "tests"];
     for folder in folders {
         walk(&root.join(folder), &root, &mut found);
     }

@@ -56,6 +56,7 @@ mod takeover;
 mod tls;
 mod membership;
 mod floods;
+mod jobs;
 mod join;
 mod lock;
 mod scale;

@@ -1,0 +1,117 @@
+//! The example's command line: a replica of the control plane, a worker, and a user.
+
+use clap::{Parser, Subcommand};
+use mechi_controller::{Client, Config, Error, Event, Object, Objects, Result};
+use mechi_jobs::{Batch, Job, PREFIX, WORKER, Worker};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// Runs commands on workers
+#[derive(Parser)]
+struct Arguments {
+    /// The members of Mechi or etcd
+    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    endpoints: Vec<String>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Runs a replica of the control plane
+    Control,
+    /// Runs the jobs that are placed on a worker, each at least once
+    Worker { name: String, cpus: u32 },
+    /// Runs a command COUNT times, waits for the results, and deletes the jobs
+    Run {
+        name: String,
+        count: usize,
+        #[arg(required = true, last = true)]
+        command: Vec<String>,
+    },
+}
+
+#[tokio::main]
+async fn main() -> Result {
+    let arguments = Arguments::parse();
+    let client = Client::connect(Config::new(arguments.endpoints).require_leader()).await?;
+    let objects = Objects::new(client.clone(), PREFIX);
+
+    match arguments.command {
+        Command::Control => mechi_jobs::plane().lease(Duration::from_secs(3)).run(client).await,
+        Command::Worker { name, cpus } => work(&objects, &name, cpus).await,
+        Command::Run { name, count, command } => {
+            run(&objects, &name, Batch { count, job: Job { cpus: 1, command } }).await
+        }
+    }
+}
+
+async fn run(objects: &Objects, name: &str, batch: Batch) -> Result {
+    let mut batches = objects.watch::<Batch>().await?;
+    objects.create(&Object::new(name, batch)).await?;
+
+    let tally = loop {
+        match batches.next().await? {
+            Event::Put(batch) if batch.name == name => {
+                if batch.status.succeeded + batch.status.failed >= batch.spec.count {
+                    break batch.status;
+                }
+            }
+            Event::Removed(removed) if removed == name => return Err("the batch was deleted".into()),
+            _ => {}
+        }
+    };
+
+    objects.delete::<Batch>(name).await?;
+    println!("{} succeeded, {} failed", tally.succeeded, tally.failed);
+    if tally.failed > 0 { Err("not all jobs have succeeded".into()) } else { Ok(()) }
+}
+
+async fn work(objects: &Objects, name: &str, cpus: u32) -> Result {
+    match objects.create(&Object::new(name, Worker { cpus })).await {
+        Err(Error::Exists(_)) => objects.update::<Worker>(name, |worker| worker.spec.cpus = cpus).await?,
+        created => created?,
+    }
+
+    loop {
+        let Err(error) = follow(objects, name).await;
+        eprintln!("{error}");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Runs the worker's jobs until the watch fails. They are killed then, since they may have been placed elsewhere.
+async fn follow(objects: &Objects, name: &str) -> Result<Infallible> {
+    // Dropping a job's set of tasks kills its process.
+    let mut running: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
+    let mut jobs = objects.watch::<Job>().await?;
+    loop {
+        match jobs.next().await? {
+            Event::Put(job) if job.status.is_none() && job.labels.get(WORKER).is_some_and(|worker| worker == name) => {
+                let tasks = running.entry(job.name.clone()).or_default();
+                if tasks.is_empty() {
+                    tasks.spawn(execute(objects.clone(), job));
+                }
+            }
+            Event::Put(Object { name, .. }) | Event::Removed(name) => drop(running.remove(&name)),
+        }
+    }
+}
+
+async fn execute(objects: Objects, job: Object<Job>) {
+    let has_succeeded = match &job.spec.command[..] {
+        [] => false,
+        [program, arguments @ ..] => {
+            let status = tokio::process::Command::new(program).args(arguments).kill_on_drop(true).status().await;
+            status.inspect_err(|error| eprintln!("{}: {error}", job.name)).is_ok_and(|status| status.success())
+        }
+    };
+
+    // Once the store has the result, the watch ends this task.
+    while let Err(error) = objects.update::<Job>(&job.name, |job| job.status = Some(has_succeeded)).await {
+        eprintln!("{}: {error}", job.name);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
