@@ -1,4 +1,4 @@
-"""Operators with their tests: six with a typical bug, and three correct ones in different styles.
+"""Operators with their tests: seven with a typical bug, and three correct ones in different styles.
 
 All pass without faults. Each bug's docstring says how to provoke it on real Kubernetes. Needs the package requests.
 
@@ -13,6 +13,7 @@ mechi-control test --explore --operator 'python3 operators.py unsafe-crash --ope
 """
 
 import base64
+import hashlib
 import json
 import os
 import queue
@@ -280,6 +281,47 @@ def unsafe_crash(api: Api) -> None:
     inform(api, MAPS, create)
 
 
+def mismatched_hash(api: Api) -> None:
+    """Creates a Secret with a random password, and notes the password's hash in the order. The bug: it notes the hash
+    first, so after a crash the Secret gets another password.
+
+    On Kubernetes: give Secrets a slow admission webhook, and delete the operator's pod once the order has its hash.
+    """
+    one_at_a_time = threading.Lock()
+
+    def create(_: Object) -> None:
+        with one_at_a_time:
+            stored = stored_password(api)
+            password = stored or os.urandom(12).hex()
+            writes = []
+            if "data" not in api("GET", f"{MAPS}/order").json():
+                writes.append(("PATCH", f"{MAPS}/order", {"data": {"hash": sha256(password)}}))
+            if not stored:
+                writes.append(("POST", SECRETS, named("for-order", stringData={"password": password})))
+            for write in reversed(writes) if FIXED else writes:
+                api(*write)
+
+    inform(api, MAPS, create)
+
+
+def stored_password(api: Api) -> str:
+    secret = api("GET", f"{SECRETS}/for-order")
+    return base64.b64decode(secret.json()["data"]["password"]).decode() if secret.ok else ""
+
+
+def sha256(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def check_mismatched_hash(test: Api) -> None:
+    def is_hash_right() -> bool:
+        order: Object = test("GET", f"{MAPS}/order").json()
+        return order.get("data") == {"hash": sha256(stored_password(test))}
+
+    test("POST", MAPS, named("order"))
+    until("the order has the password's hash", is_hash_right)
+
+
 def every_event(api: Api, test: Api) -> None:
     """Keeps the double of a number in each ConfigMap. It has no cache and no queue, acts on every event, and after a
     409 just waits for the next one."""
@@ -447,6 +489,7 @@ BUGGY = {
     "duplicate-creation": (duplicate_creation, check_one_secret_for_an_order),
     "stuck-finalizer": (stuck_finalizer, check_stuck_finalizer),
     "unsafe-crash": (unsafe_crash, check_one_secret_for_an_order),
+    "mismatched-hash": (mismatched_hash, check_mismatched_hash),
 }
 CORRECT = {"every-event": every_event, "work-queue": work_queue, "polling-finalizer": polling_finalizer}
 

@@ -126,6 +126,15 @@ pub(crate) const RERUN_MIN: Duration = Duration::from_secs(60);
 /// The default of `--time`.
 pub(crate) const EXPLORE_TIME: Duration = Duration::from_secs(600);
 
+/// The default of `--settle`.
+pub(crate) const SETTLE: Duration = Duration::from_secs(3);
+
+/// The default of `--patience`.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(65);
+
+/// `--explore` runs a fault or a pair up to this many times, until the program reaches its steps.
+pub(crate) const INJECTION_TRIES_MAX: usize = 3;
+
 /// The most runs at a time.
 pub(crate) const JOBS_MAX: i64 = 64;
 
@@ -152,6 +161,15 @@ pub(crate) const SAMPLES_MIN: usize = 1 + CALIBRATION_RUNS;
 
 /// The most final states that are kept. Beyond [`SAMPLES_MIN`], a state is kept only if it differs from the others.
 pub(crate) const SAMPLES_MAX: usize = 16;
+
+/// The most random values of a run that are compared with each other. With more, a search is incomplete.
+pub(crate) const RELATED_VALUES_MAX: usize = 1_000;
+
+/// A shorter random value may equal another one by chance.
+pub(crate) const RELATED_VALUE_BYTES_MIN: usize = 8;
+
+/// A longer value is neither decoded nor hashed, and is related only to its exact copies.
+pub(crate) const RELATED_VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The most later faults with which a search pairs one fault.
 pub(crate) const PARTNERS_MAX: usize = 200;

@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def replay_of(folder: Path, *faults: tuple[str, str, int]) -> list[str]:
     lines = [json.dumps({"fault": fault, "object": name, "nth": nth}) for fault, name, nth in faults]
     (folder / "faults").write_text("\n".join(lines))
-    return ["test", "--replay=faults", "--settle=0s", "--patience=0s"]
+    return ["test", "--replay=faults"]
 
 
 def on(cluster: Cluster) -> list[str]:
@@ -44,7 +44,7 @@ if api("POST", "/api/v1/namespaces/own/secrets", named("for-" + order["metadata"
     api("POST", SECRETS, named("second"))
 """
     flags = replay_of(tmp_path, ("crash-after", "secrets/own/for-{random}", 1))
-    flags += [*on(cluster), f"--operator={python(ON_ORDER + operator + DONE)}"]
+    flags += [*on(cluster), "--settle=0s", "--patience=0s", f"--operator={python(ON_ORDER + operator + DONE)}"]
     run = control(tmp_path, *flags, "--", sys.executable, "-c", ORDER)
     assert_says(run, 1, "confirmed on", "missing: secrets/default/second", "not created: secrets/default/foreign\n")
     assert cluster.kubectl("get secrets --all-namespaces -o name") == "secret/foreign\n"
@@ -113,7 +113,7 @@ sys.exit(409 in seen)
 
 @pytest.mark.parametrize(
     ("fault", "nth", "code", "text"),
-    [("refuse-503", 1, 0, "not repeated on"), ("refuse-503", 9, 3, "undecided"), ("dead-node", 1, 3, "cannot inject")],
+    [("refuse-503", 1, 0, "not repeated on"), ("refuse-503", 9, 4, "undecided"), ("dead-node", 1, 3, "cannot inject")],
 )
 def test_a_correct_program_is_cleared_only_if_it_got_the_fault(
     cluster: Cluster, tmp_path: Path, fault: str, nth: int, code: int, text: str
@@ -135,7 +135,8 @@ def test_nothing_runs_without_consent_or_on_a_kubeconfig_that_was_not_named(clus
         (on(cluster)[:1], terminal, False, "nothing was sent"),
         (on(cluster)[:1], terminal, True, f"write to the cluster at https://127.0.0.1:{cluster.port}"),
     ]:
-        assert_says(subprocess.run([CONTROL, *flags, *place, "--", "touch", "ran"], stdin=stdin, **options), 3, text)
+        run = subprocess.run([CONTROL, *flags, *place, "--", "touch", "ran"], stdin=stdin, **options)
+        assert_says(run, 4 if has_run else 3, text)
         assert (tmp_path / "ran").exists() == has_run
     os.close(keyboard)
     os.close(terminal)

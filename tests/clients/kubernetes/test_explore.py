@@ -64,9 +64,11 @@ def test_a_bug_that_needs_two_faults_is_found_by_a_pair_and_a_cut_search_names_w
     [file] = tmp_path.glob("pairs/*.jsonl")
     assert faults_in(file) == [("restart", f"configmaps/default/{name}", 1) for name in "ac"]
     cut = explore(tmp_path, program, "--runs=2", "--junit=cut.xml")
-    assert cut.returncode == 0 and "not tried (--runs was reached): 1 restart, 3 pairs" in cut.stderr, cut.stderr
+    assert cut.returncode == 4 and "not tried (--runs was reached): 1 restart, 3 pairs" in cut.stderr, cut.stderr
     assert "2 of 3 writes got a fault\n  1 got none (--runs was reached): configmaps/default/c" in cut.stderr
     assert cases(tmp_path / "cut.xml")["restart at step 1 of configmaps/default/c"].startswith("skipped: not tried")
+    assert cases(tmp_path / "cut.xml")["the whole search"].startswith("failure: 1 faults were not tried (--runs")
+    assert 'type="incomplete"' in (tmp_path / "cut.xml").read_text() and "verdict: incomplete" in cut.stderr
 
 
 def test_a_crash_shows_a_missing_object_without_an_assertion_and_the_fixed_operator_passes(tmp_path: Path) -> None:
@@ -74,7 +76,7 @@ def test_a_crash_shows_a_missing_object_without_an_assertion_and_the_fixed_opera
         CLIENTS + 'test("POST", MAPS, named("order")); awaited(test, MAPS, "done", lambda it: "data" in it["order"])'
     )
     operator = shlex.join([sys.executable, str(EXAMPLES / "operators.py"), "unsafe-crash", "--operator"])
-    flags = ["test", "--explore", "--faults=crash-after", "--nodes=0", "--settle=5s", "--patience=1s", "--runs=2"]
+    flags = ["test", "--explore", "--faults=crash-after", "--nodes=0", "--settle=5s", "--patience=1s", "--no-pairs"]
     run = control(tmp_path, *flags, f"--operator={operator}", "--", sys.executable, "-c", program)
     for text in ["finding 1: a bug", "missing: secrets/default/for-order", "the operator is killed", "bugs: 1;"]:
         assert run.returncode == 1 and text in run.stderr, run.stderr
@@ -121,7 +123,8 @@ Path(os.environ["MECHI_TEST_DIR"], "ended").touch()
 os._exit(has(MAPS + "/lost"))
 """
     run = explore(tmp_path, program, "--runs=1", f"--operator={shlex.join([sys.executable, '-c', operator])}")
-    assert run.returncode == code and text in run.stderr and "bugs: 0;" in run.stderr, run.stderr
+    # The second write gets no fault, so the search is at best incomplete.
+    assert run.returncode == (code or 4) and text in run.stderr and "bugs: 0;" in run.stderr, run.stderr
 
 
 def test_a_flaky_test_is_named_and_its_failure_under_a_fault_is_kept_but_not_blamed(tmp_path: Path) -> None:
@@ -144,7 +147,7 @@ time.sleep(1)
 os.rmdir("lock")
 """
     run = control(tmp_path, "test", *RESTARTS[:-1], "--jobs=3", "--runs=1", "--", sys.executable, "-c", program)
-    assert run.returncode == 0 and "fails side by side (address in use)" in run.stderr, run.stderr
+    assert run.returncode == 4 and "fails side by side (address in use)" in run.stderr, run.stderr
 
 
 def test_seeds_run_side_by_side_and_the_lowest_one_that_fails_is_reported(tmp_path: Path) -> None:
@@ -160,15 +163,27 @@ def test_seeds_run_side_by_side_and_the_lowest_one_that_fails_is_reported(tmp_pa
 @pytest.mark.parametrize(
     ("flags", "code", "text"),
     [
-        ("--explore -- true", 1, "nothing was tested: no fault fits"),
-        ("--explore --runs 1 -- sh -c 'kubectl get pods || true'", 1, "too little was tested"),
+        ("--explore -- true", 4, "nothing was tested: no fault fits"),
+        ("--explore --faults stall,refuse-read-503 --no-pairs -- sh -c 'kubectl get ns; :'", 4, "too little was tested"),
         ("--explore -- sh -c 'echo why; exit 7'", 7, "why\n"),
         ("--explore --operator 'exit 3' -- true", 1, "the operator has exited with 3 before any fault"),
         ("--explore --setup 'exit 4' -- true", 1, "--setup has exited with 4"),
+        ("--explore -- sh -c 'exit 4'", 1, "verdict: failed"),
         ("--explore --envtest -- true", 1, "the suite has started no API server of Mechi"),
+        ("--explore --envtest --nodes 1 -- true", 2, "cannot be used with"),
+        ("--explore --envtest --controllers job -- true", 2, "cannot be used with"),
         ("--explore --faults crash-after -- true", 1, "needs --operator"),
         ("--explore --junit letter -- true", 1, "would overwrite letter"),
         ("--explore --ignore 'pods/*' -- true", 1, "--ignore needs"),
+        ("--explore --settle 1s -- true", 1, "--settle needs a comparison"),
+        ("--seeds 2 --patience 1s -- true", 1, "--patience needs a comparison"),
+        ("--compare -- true", 1, "--compare needs faults"),
+        ("--operator true --ignore 'pods/*' -- true", 1, "--ignore needs faults"),
+        ("--explore --no-shrink -- true", 2, "cannot be used with '--no-shrink"),
+        ("--explore --yes -- true", 2, "cannot be used with"),
+        ("--seeds 2 --fail-fast -- true", 2, "cannot be used with '--fail-fast"),
+        ("--seeds 2 --no-pairs -- true", 2, "cannot be used with '--no-pairs"),
+        ("--replay letter --jobs 2 -- true", 2, "cannot be used with '--jobs"),
         ("--explore --seeds 2 -- true", 2, "cannot be used with"),
         ("--explore --faults-to faults -- true", 2, "cannot be used with '--faults-to"),
         ("--seeds 2 --time 1m -- true", 2, "'--time <DURATION>' cannot be used with"),
@@ -181,7 +196,7 @@ def test_seeds_run_side_by_side_and_the_lowest_one_that_fails_is_reported(tmp_pa
 )
 def test_a_search_that_tests_nothing_fails_with_the_reason(tmp_path: Path, flags: str, code: int, text: str) -> None:
     (tmp_path / "letter").write_text("Dear operator")
-    run = control(tmp_path, "test", "--nodes=0", *shlex.split(flags))
+    run = control(tmp_path, "test", *shlex.split(flags))
     assert (run.returncode, text in run.stderr) == (code, True), run.stderr
 
 
@@ -230,3 +245,8 @@ sys.exit(codes != [201])
     assert outcomes["timeout at step 1 of configmaps/default/by-controller"] == "failure: a bug", run.stderr
     assert outcomes["timeout at step 1 of configmaps/default/by-suite"].startswith("skipped: the write was the suite's")
     assert [path.name for path in tmp_path.iterdir() if path.is_dir()] == ["mechi-report"]
+
+    # The suite's own write is spared on purpose, and leaves no gap.
+    tolerant = ["--no-pairs", "--", sys.executable, "-c", suite.replace("codes != [201]", "0")]
+    run = control(tmp_path, "test", "--envtest", "--explore", "--faults=timeout", *tolerant)
+    assert run.returncode == 0 and "of those, 1 were not injected" in run.stderr, run.stderr

@@ -14,6 +14,7 @@ from test_faults import CLIENTS, EXAMPLES
 
 from conftest import TOP, scaled
 
+NO_FINDING = "bugs: 0; other findings: 0"
 # Each step may take ten times as long as the whole test does without faults.
 WORKLOADS = f"""{CLIENTS}import subprocess
 APPS, JOBS = "/apis/apps/v1/namespaces/default", "/apis/batch/v1/namespaces/default/jobs"
@@ -46,17 +47,18 @@ reaches(JOBS + "/j", done=True)
 
 @pytest.mark.parametrize("name", BUGGY)
 def test_the_bug_of_an_example_is_found_without_an_assertion_and_its_fix_passes(tmp_path: Path, name: str) -> None:
-    for flags, code, text in [([], 1, "The final objects differ"), (["--fixed"], 0, "bugs: 0; other findings: 0")]:
+    # --runs leaves most searches of a fixed operator incomplete.
+    for flags, codes, text in [([], [1], "The final objects differ"), (["--fixed"], [0, 4], NO_FINDING)]:
         program = [sys.executable, str(EXAMPLES / "operators.py"), name]
         operator = f"--operator={shlex.join([*program, '--operator', *flags])}"
         search = ["test", "--explore", "--fail-fast", "--runs=40", "--nodes=0", operator]
         # These two bugs are races. A busy machine can provoke them without faults, which is only suspicious.
-        for _ in range(5 if code and name in ["stale-cache", "lost-update"] else 1):
+        for _ in range(5 if not flags and name in ["stale-cache", "lost-update"] else 1):
             run = control(tmp_path, *search, "--", *program, "--test", "--unchecked")
             if run.returncode == 1:
                 break
         print(name, *flags, re.findall("tried .*", run.stderr))
-        assert run.returncode == code and text in run.stderr, run.stderr
+        assert run.returncode in codes and text in run.stderr, run.stderr
 
 
 def test_the_readmes_operator_gets_the_finding_that_it_shows(tmp_path: Path) -> None:
@@ -74,4 +76,4 @@ def test_kubernetes_own_controllers_raise_no_false_alarm(tmp_path: Path) -> None
     flags += ["--controllers=*,-deployment,-replicaset,-job,-statefulset"]
     run = control(tmp_path, "test", *flags, "--", sys.executable, "-c", WORKLOADS)
     print(run.stderr)
-    assert run.returncode == 0 and f"tried {runs} of" in run.stderr
+    assert run.returncode == 4 and NO_FINDING in run.stderr and f"tried {runs} of" in run.stderr

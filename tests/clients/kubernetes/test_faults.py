@@ -79,13 +79,14 @@ def hunt(folder: Path, name: str) -> None:
         runs.append(control(folder, "test", f"--seed={start}", f"--seeds={SEED_COUNT}", *command, "--fixed"))
         if has_faults := any(count for run in runs for count in fault_counts(run)):
             break
-    assert has_faults and all(run.returncode == 0 for run in runs), runs
+    # A replay or a seed is incomplete if the fixed program no longer reaches its faults.
+    assert has_faults and all(run.returncode in (0, 4) for run in runs), runs
 
 
 def test_the_bug_of_each_example_is_found_and_shrunk_to_three_faults_at_most_and_its_fix_passes(tmp_path: Path) -> None:
-    # Only a crash shows the last one.
+    # Only a crash shows the last two.
     with ThreadPoolExecutor(len(BUGGY)) as pool:
-        list(pool.map(partial(hunt, tmp_path), BUGGY.keys() - {"unsafe-crash"}))
+        list(pool.map(partial(hunt, tmp_path), BUGGY.keys() - {"unsafe-crash", "mismatched-hash"}))
 
 
 def test_the_correct_examples_pass_every_seed(tmp_path: Path) -> None:
@@ -217,21 +218,23 @@ def test_a_replay_injects_the_faults_of_its_file_however_it_was_saved(tmp_path: 
     assert "faults, line 2: unknown variant `fire`" in control(tmp_path, "test", "--replay=faults", "--", "true").stderr
 
 
-def test_a_run_that_injects_nothing_says_so_and_a_wrong_target_is_refused_first(tmp_path: Path) -> None:
+def test_a_run_that_injects_nothing_is_incomplete_and_a_wrong_target_is_refused_first(tmp_path: Path) -> None:
     (tmp_path / "typo").write_text('{"fault": "stall", "object": "configmap/default/a", "nth": 1}')
     (tmp_path / "zero").write_text('{"fault": "stall", "object": "configmaps/default/a", "nth": 0}')
+    (tmp_path / "empty").touch()
     (tmp_path / "letter").write_text("Dear operator")
     for flags, code, text in [
-        ("--replay typo", 0, "never reached this step"),
+        ("--replay typo", 4, "never reached this step"),
         ("--replay zero", 1, "nth counts from 1"),
-        ("--seeds 2", 0, "nothing was tested"),
+        ("--replay empty", 4, "has no fault"),
+        ("--seeds 2", 4, "nothing was tested"),
         ("--seeds 2 --faults-to letter", 1, "would overwrite letter"),
         ("--seeds 2 --faults-to no/such", 1, "cannot be written"),
     ]:
         done = control(tmp_path, "test", *flags.split(), "--", "true")
         assert (done.returncode, text in done.stderr) == (code, True), done.stderr
     other = control(tmp_path, "test", "--replay=typo", "--", "kubectl", "create", "configmap", "a")
-    assert other.returncode == 0 and "this replay proves no fix" in other.stderr, other.stderr
+    assert other.returncode == 4 and "this replay proves no fix" in other.stderr, other.stderr
 
 
 def test_seeds_and_replays_fail_if_a_run_without_faults_has_failed(tmp_path: Path) -> None:

@@ -82,10 +82,6 @@ pub(crate) fn report_variations(pool: &Pool<'_>) -> Option<String> {
         return None;
     }
 
-    if pool.learned.borrow().expected.has_unsettled_sample() {
-        announce("the objects do not stop changing even without faults, so they were compared while they changed");
-    }
-
     let variations = pool.learned.borrow().expected.variations();
     if !variations.numeric.is_empty() {
         announce(&format!(
@@ -140,7 +136,7 @@ async fn repeat_if_unsettled(pool: &Pool<'_>, runs: &mut Vec<Run>) -> Result<()>
         return Ok(());
     }
 
-    let usual = pool.test.settle;
+    let usual = pool.test.settle();
     let longer = usual * CALIBRATION_SETTLE_FACTOR;
     announce(&format!(
         "the runs without faults end with different objects ({}); repeating them with --settle={}s",

@@ -1,6 +1,6 @@
 //! The flags of `mechi-control test`.
 
-use crate::limits::JOBS_MAX;
+use crate::limits::{JOBS_MAX, PATIENCE, SETTLE};
 use crate::local::Nodes;
 use crate::local::remote::seconds;
 use anyhow::{Result, ensure};
@@ -28,8 +28,11 @@ pub struct Test {
     #[arg(conflicts_with_all = ["seeded", "replay"])]
     pub(super) runs: Option<u32>,
     /// --explore stops at the first bug
-    #[arg(long, requires = "explore")]
+    #[arg(long, requires = "explore", conflicts_with_all = ["seeded", "replay"])]
     pub(super) fail_fast: bool,
+    /// --explore tries only single faults
+    #[arg(long, requires = "explore", conflicts_with_all = ["seeded", "replay"])]
+    pub(super) no_pairs: bool,
     /// Where --explore writes its findings [default: mechi-report]
     #[arg(long, value_name = "FOLDER", requires = "explore", conflicts_with_all = ["seeded", "replay"])]
     pub(super) report: Option<PathBuf>,
@@ -38,6 +41,7 @@ pub struct Test {
     pub(super) junit: Option<PathBuf>,
     /// Runs at a time [default: twice the processors with --explore, otherwise 1]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=JOBS_MAX), requires = "search")]
+    #[arg(conflicts_with = "replay")]
     pub(super) jobs: Option<u32>,
     /// Injects the faults of this seed
     #[arg(long)]
@@ -55,13 +59,13 @@ pub struct Test {
     #[arg(long, value_name = "KUBECONFIG", requires = "replay", conflicts_with_all = ["search", "envtest", "exec"])]
     pub(super) confirm_on: Option<PathBuf>,
     /// Lets --confirm-on write to its cluster without asking
-    #[arg(long, requires = "confirm_on")]
+    #[arg(long, requires = "confirm_on", conflicts_with_all = ["search", "envtest", "exec"])]
     pub(super) yes: bool,
     /// Where a failed seed writes its faults [default: mechi-faults-SEED.jsonl]
     #[arg(long, value_name = "FILE", requires = "seeded", conflicts_with_all = ["explore", "replay"])]
     pub(super) faults_to: Option<PathBuf>,
     /// Keeps all faults of a failed seed, instead of running the command again to find those that matter
-    #[arg(long, requires = "seeded")]
+    #[arg(long, requires = "seeded", conflicts_with_all = ["explore", "replay"])]
     pub(super) no_shrink: bool,
     /// A shell command that runs first in each run, without faults; it installs CRDs, for example
     #[arg(long, value_name = "SCRIPT")]
@@ -82,22 +86,22 @@ pub struct Test {
     /// Leaves objects or fields out of the comparison: 'pods/default/job-*' or 'secrets/*/token data.*'; repeatable
     #[arg(long, value_name = "PATTERN")]
     pub(super) ignore: Vec<String>,
-    /// The objects count as final when they have not changed for so long
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "3s")]
-    pub(super) settle: Duration,
-    /// A run whose objects differ waits this much longer for the operator to repair them
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "65s")]
-    pub(super) patience: Duration,
-    /// The time limit of a run whose output is not shown [default: ten times the first run or 60s, and with
-    /// --operator --patience more]
-    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "search")]
+    /// The objects count as final when they have not changed for so long [default: 3s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    settle: Option<Duration>,
+    /// A run whose objects differ waits this much longer for the operator to repair them [default: 65s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    patience: Option<Duration>,
+    /// The time limit of the command in each run [default, for a run whose output is not shown: ten times the first
+    /// run or 60s, and with --operator --patience more]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(super) timeout: Option<Duration>,
     /// A shell command that answers `exec` in pods. Its arguments are the pod's command; it gets POD_NAMESPACE,
     /// POD_NAME and CONTAINER_NAME
     #[arg(long, value_name = "SCRIPT")]
     pub(super) exec: Option<OsString>,
     /// The command is an envtest suite: the API servers that it starts inject the faults
-    #[arg(long, conflicts_with_all = ["setup", "operator", "compare", "exec"])]
+    #[arg(long, conflicts_with_all = ["setup", "operator", "compare", "exec", "count", "NodeShape", "Selection"])]
     pub(super) envtest: bool,
     #[command(flatten)]
     pub(super) nodes: Nodes,
@@ -118,6 +122,41 @@ impl Test {
 
     pub(super) fn is_seeded(&self) -> bool {
         self.seed.is_some() || self.seeds.is_some()
+    }
+
+    /// Whether any run gets faults.
+    pub(super) fn injects(&self) -> bool {
+        self.explore || self.is_seeded() || self.replay.is_some()
+    }
+
+    pub(super) fn settle(&self) -> Duration {
+        self.settle.unwrap_or(SETTLE)
+    }
+
+    pub(super) fn patience(&self) -> Duration {
+        self.patience.unwrap_or(PATIENCE)
+    }
+
+    pub(super) fn report_folder(&self) -> PathBuf {
+        self.report.clone().unwrap_or_else(|| "mechi-report".into())
+    }
+
+    pub(super) fn junit_path(&self) -> Option<PathBuf> {
+        self.junit.clone().or_else(|| self.explore.then(|| self.report_folder().join("junit.xml")))
+    }
+
+    /// Refuses the flags about final objects where they would have no effect.
+    pub(super) fn check_effects(&self) -> Result<()> {
+        for (flag, is_given, has_effect) in [
+            ("--compare", self.compare, true),
+            ("--ignore", !self.ignore.is_empty(), self.compares()),
+            ("--settle", self.settle.is_some(), self.settles()),
+            ("--patience", self.patience.is_some(), self.settles()),
+        ] {
+            ensure!(!is_given || has_effect, "{flag} needs a comparison: --operator or --compare");
+            ensure!(!is_given || self.injects(), "{flag} needs faults: --explore, --seed, --seeds or --replay");
+        }
+        Ok(())
     }
 
     /// Checks that faults of these kinds can be injected.

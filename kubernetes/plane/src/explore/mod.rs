@@ -11,6 +11,7 @@
 //! | do one run | `run` |
 //! | do many runs side by side, first those without faults | `progress`, `pool`, `calibrate` |
 //! | judge a run that went wrong, and describe it | `verdict`, `report` |
+//! | decide the verdict of a whole search or replay | `conclusion` |
 //! | choose the faults: `--explore` and `--seeds` | `search` |
 //! | repeat a finding: `--replay` and `--confirm-on` | `replay`, `real_cluster` |
 
@@ -24,13 +25,14 @@ mod progress;
 mod pool;
 mod calibrate;
 mod verdict;
+mod conclusion;
 mod search;
 mod replay;
 mod real_cluster;
 
 pub use flags::Test;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use pool::Pool;
 use report::{junit, replay_file};
 use run::{Job, Mode, Verdict, in_cluster, worker};
@@ -56,29 +58,31 @@ impl Test {
     async fn dispatch(&self, stop: watch::Receiver<bool>) -> Result<u8> {
         self.check().await?;
 
-        let pool = Pool::new(self, stop.clone());
-        if let Some(path) = &self.replay {
-            let faults = replay_file::read(path)?;
-            self.check_kinds(faults.iter().map(|fault| fault.fault))?;
-            return match &self.confirm_on {
-                Some(kubeconfig) => real_cluster::confirm(&pool, kubeconfig, faults).await,
-                None => pool.with_progress(replay::replay(&pool, faults)).await,
-            };
+        if !self.injects() {
+            let job = Job { timeout: self.timeout, ..Job::default() };
+            return Ok(run::once(self, &job, Mode::Plain, stop).await?.code);
         }
 
-        if self.explore {
+        let pool = Pool::new(self, stop);
+        let results = if let Some(path) = &self.replay {
+            let faults = replay_file::read(path)?;
+            self.check_kinds(faults.iter().map(|fault| fault.fault))?;
+            match &self.confirm_on {
+                Some(kubeconfig) => real_cluster::confirm(&pool, kubeconfig, faults).await,
+                None => pool.with_progress(replay::replay(&pool, faults)).await,
+            }
+        } else if self.explore {
             pool.with_progress(search::systematic::search(&pool)).await
-        } else if self.is_seeded() {
-            pool.with_progress(search::seeds::search(&pool)).await
         } else {
-            Ok(run::once(self, &Job::default(), Mode::Plain, stop).await?.code)
-        }
+            pool.with_progress(search::seeds::search(&pool)).await
+        };
+        conclusion::conclude(&pool, results?)
     }
 
     /// Refuses flags that would fail only after many runs, or have no effect.
     async fn check(&self) -> Result<()> {
         self.check_kinds(self.faults.iter().copied())?;
-        ensure!(self.ignore.is_empty() || self.compares(), "--ignore needs a comparison: --operator or --compare");
+        self.check_effects()?;
 
         if let Some(path) = &self.junit {
             junit::check_target(path)?;

@@ -88,7 +88,7 @@ impl<'a> Pool<'a> {
             seats: Semaphore::new(WAITING_RUNS_MAX),
             learned: RefCell::new(Learned {
                 expected,
-                settle: test.settle,
+                settle: test.settle(),
                 timeout: test.timeout,
                 ..Learned::default()
             }),
@@ -96,9 +96,9 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Does a run in this process, with its output.
+    /// Does a run in this process, with its output. The user sees if it hangs, so it gets no default timeout.
     pub(crate) async fn run_here(&self, plan: Option<Plan>, mode: Mode<'_>) -> Result<Run> {
-        let job = Job { timeout: None, ..self.job(plan, Patience::Full) };
+        let job = Job { timeout: self.test.timeout, ..self.job(plan, Patience::Full) };
         let run = run::once(self.test, &job, mode, self.stop.clone()).await?;
         self.learn_recovery(&run);
         Ok(run)
@@ -162,7 +162,7 @@ impl<'a> Pool<'a> {
         let comparison = Comparison {
             expected: learned.expected.clone(),
             settle: learned.settle,
-            patience: if patience == Patience::Brief { learned.recovery } else { self.test.patience },
+            patience: if patience == Patience::Brief { learned.recovery } else { self.test.patience() },
             lasting: learned.lasting.clone(),
             awaits_retry: patience == Patience::UntilRetry,
         };
@@ -231,7 +231,7 @@ impl<'a> Pool<'a> {
         run.verdict(&self.differences(run))
     }
 
-    /// The command's exit code if it has failed, and otherwise the verdict's.
+    /// The command's exit code if it has failed, and otherwise that of this run's verdict.
     pub(crate) fn exit_code(&self, run: &Run) -> u8 {
         if run.code != 0 { run.code } else { self.verdict(run).exit_code() }
     }
@@ -255,7 +255,7 @@ impl<'a> Pool<'a> {
 
     /// Derives the timeout of later runs from the duration of a typical run.
     pub(crate) fn learn_duration(&self, usual: Duration) {
-        let retry = if self.test.operator.is_some() { self.test.patience } else { Duration::ZERO };
+        let retry = if self.test.operator.is_some() { self.test.patience() } else { Duration::ZERO };
         let timeout = self.test.timeout.unwrap_or(RERUN_MIN.max(usual * RERUN_FACTOR_MAX) + retry);
         self.learned.borrow_mut().timeout = Some(timeout);
     }

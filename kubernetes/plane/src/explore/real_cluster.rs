@@ -4,13 +4,14 @@
 //! the expected objects. Runs happen one after the other, and each removes what it has created.
 
 use super::calibrate::report_variations;
+use super::conclusion::{Gap, Results};
 use super::pool::Pool;
 use super::replay::report_missed;
 use super::report::evidence;
 use super::run::{Mode, Run, Verdict};
 use super::text::{announce, printable};
 use crate::limits::{REAL_CLEAN_RUNS, REAL_REPLAYS_MAX};
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures_util::future::BoxFuture;
 use mechi_apiserver::body::Body;
 use mechi_apiserver::faults::{Fault, Plan, RealCluster, Transport};
@@ -20,8 +21,8 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Returns the exit code: 1 if the finding repeats, 0 if it does not, and 3 if the runs prove neither.
-pub(crate) async fn confirm(pool: &Pool<'_>, kubeconfig: &Path, faults: Vec<Fault>) -> Result<u8> {
+/// The results fail if the finding repeats, and pass if it does not. Any other verdict proves neither.
+pub(crate) async fn confirm(pool: &Pool<'_>, kubeconfig: &Path, faults: Vec<Fault>) -> Result<Results> {
     ensure!(!faults.is_empty(), "the file of --replay has no fault to confirm");
     let client = Client::read(&Kubeconfig::at(kubeconfig))?;
     let url = client.url();
@@ -31,14 +32,17 @@ pub(crate) async fn confirm(pool: &Pool<'_>, kubeconfig: &Path, faults: Vec<Faul
 
     let connected = tokio::select! {
         connected = RealCluster::connect(Connection { client }) => connected,
-        () = pool.ended() => bail!("stopped; nothing was written to the cluster"),
+        () = pool.ended() => {
+            announce("nothing was written to the cluster");
+            return Ok(Results::default());
+        }
     };
     let cluster = Arc::new(connected.with_context(|| format!("reach {url}"))?);
-    let verdict = compare_runs(pool, &cluster, &url, faults).await;
+    let results = compare_runs(pool, &cluster, &url, faults).await;
 
     announce_objects("the runs have changed objects that they had not created", &cluster.foreign_changes());
     announce_objects("writes with an unknown outcome may have created or changed", &cluster.uncertain_changes());
-    verdict.map(Verdict::exit_code)
+    results
 }
 
 /// Names every object, since the user may have to repair each one.
@@ -65,16 +69,16 @@ async fn ask_for_consent(pool: &Pool<'_>, url: &str) -> Result<()> {
     Ok(())
 }
 
-async fn compare_runs(pool: &Pool<'_>, cluster: &Arc<RealCluster>, url: &str, faults: Vec<Fault>) -> Result<Verdict> {
+async fn compare_runs(pool: &Pool<'_>, cluster: &Arc<RealCluster>, url: &str, faults: Vec<Fault>) -> Result<Results> {
     // Give the runs to the pool only after all have ended. Otherwise the second run would be compared with a single
     // sample, and wait for the repair of every random value.
     let mut clean = Vec::new();
     for number in 1..=REAL_CLEAN_RUNS {
         announce(&format!("run {number} of {REAL_CLEAN_RUNS} without faults on {url}"));
-        let run = run_on(pool, cluster, Plan::CLEAN).await?;
+        let Some(run) = run_on(pool, cluster, Plan::CLEAN).await? else { return Ok(Results::default()) };
         if run.code != 0 {
             announce(&format!("undecided: it fails on {url} without faults: {}", evidence::failure_summary(&run)));
-            return Ok(Verdict::Suspicious);
+            return Ok(Results::of_run(Verdict::Suspicious, "undecided", 0));
         }
         clean.push(run);
     }
@@ -86,34 +90,43 @@ async fn compare_runs(pool: &Pool<'_>, cluster: &Arc<RealCluster>, url: &str, fa
     let mut passed = 0;
     for number in 1..=REAL_REPLAYS_MAX {
         announce(&format!("run {number} of up to {REAL_REPLAYS_MAX} with the faults on {url}"));
-        let run = run_on(pool, cluster, Plan::Listed(faults.clone())).await?;
+        let Some(run) = run_on(pool, cluster, Plan::Listed(faults.clone())).await? else {
+            return Ok(Results::default());
+        };
         report_missed(&run, &faults);
 
         if pool.verdict(&run) == Verdict::Passed {
             passed += usize::from(faults.iter().all(|fault| run.has_injected(fault)));
         } else if run.faults.is_empty() {
             evidence::print("undecided: a run went wrong without any fault:", &run, &pool.differences(&run));
-            return Ok(Verdict::Suspicious);
+            return Ok(Results::of_run(Verdict::Suspicious, "undecided", 0));
         } else {
             let heading = format!("confirmed on {url}: {REAL_CLEAN_RUNS} runs pass without faults, but not this one:");
             evidence::print(&heading, &run, &pool.differences(&run));
-            return Ok(Verdict::Failed);
+            return Ok(Results::of_run(Verdict::Failed, "confirmed", 0));
         }
     }
 
-    if passed == 0 || is_unsteady {
-        let reason = if passed == 0 { "no run has reached all faults" } else { "the runs without faults disagree" };
-        announce(&format!("undecided: {reason} on {url}"));
-        return Ok(Verdict::Suspicious);
+    if is_unsteady {
+        announce(&format!("undecided: the runs without faults disagree on {url}"));
+        return Ok(Results::of_run(Verdict::Suspicious, "undecided", 0));
+    }
+    if passed == 0 {
+        announce(&format!("undecided: no run has reached all faults on {url}"));
+        return Ok(Results { gaps: vec![Gap::ReplayMissed], ..Results::default() });
     }
     announce(&format!("not repeated on {url}: {passed} runs have passed with the faults"));
-    Ok(Verdict::Passed)
+    Ok(Results::default())
 }
 
-async fn run_on(pool: &Pool<'_>, cluster: &Arc<RealCluster>, plan: Plan) -> Result<Run> {
+/// Returns `None` if the run was stopped.
+async fn run_on(pool: &Pool<'_>, cluster: &Arc<RealCluster>, plan: Plan) -> Result<Option<Run>> {
     let run = pool.run_here(Some(plan), Mode::Real(cluster)).await?;
-    ensure!(!pool.is_stopped(), "stopped; the objects that the runs had created are deleted");
-    Ok(run)
+    if pool.is_stopped() {
+        announce("the objects that the runs had created are deleted");
+        return Ok(None);
+    }
+    Ok(Some(run))
 }
 
 struct Connection {

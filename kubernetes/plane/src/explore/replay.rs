@@ -1,52 +1,55 @@
 //! `--replay`: one run with the faults of a file, and with all output.
 
 use super::calibrate::{Calibration, calibrate, judge_clean_runs};
+use super::conclusion::{Gap, Results};
 use super::pool::Pool;
 use super::report::evidence;
+use super::report::junit::Case;
 use super::run::{Mode, Run, Verdict};
 use super::text::announce;
 use crate::limits::FAULTS_SHOWN_MAX;
 use anyhow::Result;
 use mechi_apiserver::faults::{Fault, Plan, Source};
 
-/// Returns the exit code.
-pub(crate) async fn replay(pool: &Pool<'_>, faults: Vec<Fault>) -> Result<u8> {
+pub(crate) async fn replay(pool: &Pool<'_>, faults: Vec<Fault>) -> Result<Results> {
     if pool.test.compares()
         && let Calibration::Failed { exit_code } = calibrate(pool).await?
     {
-        return Ok(exit_code);
+        return Ok(Results::without_faults(pool, exit_code));
     }
 
     let run = pool.run_here(Some(Plan::Listed(faults.clone())), Mode::Explained).await?;
     if pool.is_stopped() {
-        return Ok(run.code.max(1));
+        return Ok(Results::default());
     }
     report_missed(&run, &faults);
 
-    let heading = match pool.verdict(&run) {
-        Verdict::Passed => return Ok(conclude(pool, &run, &faults).exit_code()),
+    let verdict = pool.verdict(&run);
+    let heading = match verdict {
+        Verdict::Passed => {
+            let cases = vec![Case::without_faults(judge_clean_runs(pool))];
+            return Ok(Results { cases, gaps: Vec::from_iter(gap(&run, &faults)), command_code: 0 });
+        }
         _ if run.faults.is_empty() => "the replay went wrong without any fault:",
-        Verdict::Suspicious => "the replay is suspicious with these faults:",
         Verdict::Failed => "the replay failed with these faults:",
+        _ => "the replay is suspicious with these faults:",
     };
     evidence::print(heading, &run, &pool.differences(&run));
-    Ok(pool.exit_code(&run))
+    Ok(Results::of_run(verdict, heading, run.code))
 }
 
-/// Judges a replay whose run has passed, and says so if it has injected no fault.
-fn conclude(pool: &Pool<'_>, run: &Run, planned: &[Fault]) -> Verdict {
-    let verdict = judge_clean_runs(pool).verdict();
-    if planned.is_empty() || !run.faults.is_empty() {
-        return verdict;
-    }
-
-    // A fixed operator may no longer send the request that had the fault, but it still sends others.
-    if run.trace.iter().any(|step| step.source == Source::Program) {
-        announce("no fault was injected, so this replay proves no fix; search again");
+/// Says why a run that has passed does not clear the program of the planned faults.
+fn gap(run: &Run, planned: &[Fault]) -> Option<Gap> {
+    if planned.is_empty() {
+        Some(Gap::ReplayEmpty)
+    } else if planned.iter().all(|fault| run.has_injected(fault)) {
+        None
+    } else if run.trace.iter().any(|step| step.source == Source::Program) {
+        // A fixed operator may no longer send the request that had the fault, but it still sends others.
+        Some(Gap::ReplayMissed)
     } else {
-        announce("nothing was tested: only requests with the file in KUBECONFIG get faults");
+        Some(Gap::NoRequest)
     }
-    verdict
 }
 
 /// Names the planned faults that a run has not reached.

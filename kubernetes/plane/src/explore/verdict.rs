@@ -76,7 +76,7 @@ pub(crate) async fn investigate(pool: &Pool<'_>, run: &Run) -> Result<Finding> {
     if let Cause::Impatient(pause) = cause {
         rates += &format!(" The operator writes again after a pause of {} s.", pause.as_secs());
     } else if !pool.differences(run).is_empty() {
-        let waited = pool.learned.borrow().settle + pool.test.patience;
+        let waited = pool.learned.borrow().settle + pool.test.patience();
         rates += &format!(" The operator does not repair it within {} s.", waited.as_secs());
     }
     Ok(Finding { cause, verdict, headline, rates: rates + "\n" })

@@ -1,5 +1,6 @@
 //! One way in which a run's objects differ, and the patterns of `--ignore` that cover it.
 
+use super::relations::Relation;
 use super::state::{HIDDEN, SEPARATOR};
 use crate::explore::text::printable;
 use std::fmt;
@@ -17,8 +18,27 @@ pub(crate) enum Difference {
         expected: Vec<String>,
         found: Vec<String>,
     },
+    /// Two random values no longer belong together. It holds neither, since they may be secret.
+    Unrelated {
+        derived: Place,
+        source: Place,
+        relation: Relation,
+    },
     /// The objects look right, but keep changing.
     Unsettled,
+}
+
+/// A field of an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(super) object: String,
+    pub(super) path: String,
+}
+
+impl Place {
+    pub(super) fn name(&self) -> String {
+        place_of_field(&self.object, &self.path)
+    }
 }
 
 impl Difference {
@@ -27,21 +47,28 @@ impl Difference {
         match self {
             Self::Count { object, .. } => object.clone(),
             Self::Field { object, path, .. } => place_of_field(object, path),
+            Self::Unrelated { derived, .. } => derived.name(),
             Self::Unsettled => "(unsettled)".to_owned(),
         }
     }
 
     /// Whether a correct operator may cause the difference on purpose.
     pub(crate) fn is_debatable(&self) -> bool {
-        *self == Self::Unsettled || self.is_in_status_message()
+        match self {
+            Self::Count { .. } => false,
+            Self::Field { path, .. } => is_status_message(path),
+            Self::Unrelated { derived, source, .. } => {
+                is_status_message(&derived.path) || is_status_message(&source.path)
+            }
+            Self::Unsettled => true,
+        }
     }
+}
 
-    /// Whether the difference is in a status message, which may legitimately depend on how the state was reached.
-    fn is_in_status_message(&self) -> bool {
-        let Self::Field { path, .. } = self else { return false };
-        let mut parts = path.split(SEPARATOR);
-        parts.next() == Some("status") && parts.next_back() == Some("message")
-    }
+/// A status message may legitimately depend on how the state was reached.
+fn is_status_message(path: &str) -> bool {
+    let mut parts = path.split(SEPARATOR);
+    parts.next() == Some("status") && parts.next_back() == Some("message")
 }
 
 impl fmt::Display for Difference {
@@ -56,6 +83,10 @@ impl fmt::Display for Difference {
             }
             Self::Field { expected, found, .. } => {
                 write!(f, "different: {place} is {} instead of {}", shown(found), shown(expected))
+            }
+            Self::Unrelated { source, relation, .. } => {
+                let words = if *relation == Relation::Hash { "a hash of" } else { "equal to" };
+                write!(f, "mismatched: {place} is not {words} {}", printable(&source.name()))
             }
             Self::Unsettled => f.write_str("unsettled: the objects do not stop changing"),
         }

@@ -5,7 +5,8 @@ use super::field::{Field, Variation};
 use super::group::{Group, compare_items};
 use super::naming::Naming;
 use super::random_keys::RandomKeys;
-use super::state::{Fields, State};
+use super::relations::Relations;
+use super::state::{Fields, Object, State};
 use crate::limits::{SAMPLES_MAX, SAMPLES_MIN};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +56,22 @@ impl Expected {
         self.samples.iter().any(|sample| sample.is_unsettled)
     }
 
+    /// Whether some random values are not compared with each other.
+    pub(crate) fn has_too_many_random_values(&self) -> bool {
+        self.relations(&Vec::from_iter(&self.samples), &self.groups(None)).is_cut
+    }
+
+    /// Whether `--ignore` names all that differs between two states of one run.
+    pub(crate) fn differ_only_where_ignored(&self, first: &State, second: &State) -> bool {
+        let compared_fields = |object: &Object| {
+            let mut fields = object.fields.clone();
+            fields.retain(|path, _| !self.is_ignored(&place_of_field(&object.name, path)));
+            (!fields.is_empty()).then(|| (object.name.clone(), fields))
+        };
+        let compared = |state: &State| state.objects.iter().filter_map(compared_fields).collect::<Vec<_>>();
+        !self.ignored.is_empty() && compared(first) == compared(second)
+    }
+
     /// The patterns of `--ignore` that name no object of a sample.
     pub(crate) fn unused_patterns(&self) -> Vec<String> {
         let objects = || self.samples.iter().flat_map(|sample| &sample.objects);
@@ -68,8 +85,12 @@ impl Expected {
             return Vec::new();
         }
 
+        let objects = self.groups(Some(state));
+        let states: Vec<&State> = self.samples.iter().chain([state]).collect();
+        let mismatches = self.relations(&states, &objects).broken();
+
         let mut differences = Vec::new();
-        for (object, groups) in self.groups(Some(state)) {
+        for (object, groups) in objects {
             let (found, known) = groups.split_last().expect("the compared state has a group");
             if known.iter().all(|group| group.count != found.count) {
                 differences.push(Difference::Count { object, expected: known[0].count, found: found.count });
@@ -83,6 +104,7 @@ impl Expected {
 
         differences.retain(|difference| !self.is_ignored(&difference.place()));
         differences.sort_by_key(|difference| matches!(difference, Difference::Field { .. }));
+        differences.extend(mismatches);
         if differences.is_empty() && state.is_unsettled && !self.has_unsettled_sample() {
             differences.push(Difference::Unsettled);
         }
@@ -110,6 +132,10 @@ impl Expected {
         variations.unsteady.retain(|place| !self.is_ignored(place));
         variations.numeric.retain(|place| !self.is_ignored(place));
         variations
+    }
+
+    fn relations<'a>(&self, states: &'a [&State], objects: &'a BTreeMap<String, Vec<Group<'_>>>) -> Relations<'a> {
+        Relations::new(states, self.samples.len(), objects, |place| self.is_ignored(&place.name()))
     }
 
     /// Returns a group for each name and each state: first the samples, and then `compared`.

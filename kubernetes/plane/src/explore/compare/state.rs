@@ -1,5 +1,6 @@
 //! The objects of a run in a form that is equal for equivalent runs: flattened into paths with sorted values.
 
+use super::forms::Forms;
 use mechi_apiserver::faults::pattern;
 use mechi_model::json::Json;
 use mechi_model::keys::ROOT;
@@ -43,6 +44,8 @@ pub(super) type Fields = BTreeMap<String, Vec<String>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct State {
     pub(super) objects: Vec<Object>,
+    /// The forms of each Secret's values, by the hashes that stand for them in `objects`.
+    pub(super) secrets: BTreeMap<String, Forms>,
     /// Whether the objects were still changing when the run gave up waiting for them.
     pub(crate) is_unsettled: bool,
 }
@@ -74,6 +77,7 @@ impl State {
         }
 
         let mut objects = Vec::new();
+        let mut secrets = BTreeMap::new();
         for (key, mut object) in stored {
             let Some((resource, _)) = key.strip_prefix(ROOT).and_then(|key| key.split_once('/')) else { continue };
             if is_bookkeeping(resource, &object) {
@@ -83,13 +87,13 @@ impl State {
             let name = format!("{resource}/{}/{}", aliases.apply(object.namespace()), aliases.apply(object.name()));
             let generation = object.int("metadata.generation");
             let mut flattener = Flattener { aliases: &aliases, generation, fields: Fields::new(), items: Vec::new() };
-            condense(resource, &mut object);
+            condense(resource, &mut object, &mut secrets);
             flattener.add("", &object);
             objects.push(flattener.finish(name));
         }
 
         objects.sort();
-        Self { objects, is_unsettled: false }
+        Self { objects, secrets, is_unsettled: false }
     }
 }
 
@@ -127,7 +131,7 @@ fn is_bookkeeping(resource: &str, object: &Value) -> bool {
 }
 
 /// Removes the history of an object, and hashes its secret or very large values.
-fn condense(resource: &str, object: &mut Value) {
+fn condense(resource: &str, object: &mut Value, secrets: &mut BTreeMap<String, Forms>) {
     object.set("metadata.managedFields", Value::Null);
     object.set("metadata.generation", Value::Null);
 
@@ -148,7 +152,13 @@ fn condense(resource: &str, object: &mut Value) {
             // kubectl and Helm keep copies of the data in annotations.
             for path in ["data", "metadata.annotations"] {
                 for (_, value) in object.at_mut(path).and_then(Value::as_object_mut).into_iter().flatten() {
-                    *value = hidden(value);
+                    let original = value.take();
+                    *value = hidden(&original);
+                    // Times share one text, which has no hash.
+                    if let (Some(hash), Some(text)) = (value.as_str().filter(|hash| *hash != HIDDEN), original.as_str())
+                    {
+                        secrets.entry(hash.to_owned()).or_insert_with(|| Forms::of(text));
+                    }
                 }
             }
         }
@@ -252,6 +262,11 @@ impl Aliases {
             }
         })
     }
+}
+
+/// Whether a part of a value was replaced, so that its original text is unknown.
+pub(super) fn has_alias(value: &str) -> bool {
+    ["(a time)", "(an address)", "(uid:"].iter().any(|alias| value.contains(alias))
 }
 
 /// Replaces each run of letters, digits and `joiners`, and keeps the characters between them.

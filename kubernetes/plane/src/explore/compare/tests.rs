@@ -1,6 +1,10 @@
 //! Which differences the comparison reports, and which it takes for noise.
 
 use super::*;
+use crate::limits::RELATED_VALUES_MAX;
+use aws_lc_rs::digest;
+use base64::prelude::*;
+use md5::{Digest as _, Md5};
 use mechi_model::json::Json;
 use mechi_model::keys::ROOT;
 use serde_json::{Value, json};
@@ -206,4 +210,96 @@ fn objects_must_stop_changing_if_they_do_without_faults() {
     assert_eq!(expecting(&[run(1, false), run(2, false)], &[]).compare(&run(1, true)), [Difference::Unsettled]);
     assert_eq!(told(&[run(1, false), run(2, true)], &[], &run(3, true)), [""; 0]);
     assert_eq!(told(&[run(1, true), run(2, true)], &[], &run(3, false)), [""; 0]);
+}
+
+const PASSWORDS: [&str; 4] = ["correct-horse", "battery-staple", "purple monkey", "dishwasher?>~"];
+
+/// A Secret with a password, and a ConfigMap with a value that was derived from one.
+fn password_and(password: &str, derived: &str) -> State {
+    let secret = json!({"data": {"password": BASE64_STANDARD.encode(password)}});
+    state(&[("secrets", "s", secret), map("m", json!({"derived": derived}))])
+}
+
+fn hex(bytes: impl AsRef<[u8]>) -> String {
+    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn sha256(text: &str) -> digest::Digest {
+    digest::digest(&digest::SHA256, text.as_bytes())
+}
+
+#[test]
+fn a_copy_or_hash_of_a_random_value_must_stay_one_in_each_usual_encoding() {
+    let copies: [fn(&str) -> String; 3] = [str::to_owned, |text| BASE64_STANDARD.encode(text), |text| hex(text)];
+    let hashes: [fn(&str) -> String; 9] = [
+        |text| hex(sha256(text)),
+        |text| hex(sha256(text))[..15].to_uppercase(),
+        |text| format!("sha256:{}", hex(sha256(text))),
+        |text| hex(sha256(&format!("{text}\n"))),
+        |text| hex(sha256(&BASE64_STANDARD.encode(text))),
+        |text| BASE64_URL_SAFE_NO_PAD.encode(sha256(text)),
+        |text| hex(Md5::digest(text)),
+        |text| BASE64_STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes())),
+        |text| hex(digest::digest(&digest::SHA512, text.as_bytes())),
+    ];
+
+    for (words, encodings) in [("equal to", &copies[..]), ("a hash of", &hashes[..])] {
+        for derive in encodings {
+            let runs = PASSWORDS.map(|password| password_and(password, &derive(password)));
+            let (right, samples) = runs.split_last().unwrap();
+            assert_eq!(told(samples, &[], right), [""; 0]);
+
+            let wrong = password_and(PASSWORDS[3], &derive("another password"));
+            let line = format!("mismatched: configmaps/n/m data.derived is not {words} secrets/n/s data.password");
+            assert_eq!(told(samples, &[], &wrong), [line], "{}", derive("an example"));
+            for ignored in ["secrets/*", "*/m data.derived"] {
+                assert_eq!(told(samples, &[ignored], &wrong), [""; 0]);
+            }
+        }
+    }
+}
+
+#[test]
+fn values_that_are_equal_by_chance_or_only_in_some_runs_may_differ() {
+    for (clean, after_fault) in [
+        (["1799442628", "1799442631", "1799442635"], ["1799442640", "1799442641"]),
+        (["Jan 8 21:10:28", "Jan 8 21:10:31", "Jan 8 21:10:35"], ["Jan 8 21:10:40", "Jan 8 21:10:41"]),
+        (["a", "b", "c"], ["d", "e"]),
+        // The ConfigMap's copy loses its text to the alias of an address.
+        ([PASSWORDS[0], PASSWORDS[1], PASSWORDS[2]], ["secret!::!word"; 2]),
+    ] {
+        let samples = clean.map(|value| password_and(value, value));
+        assert_eq!(told(&samples, &[], &password_and(after_fault[0], after_fault[1])), [""; 0], "{clean:?}");
+    }
+
+    let [first, second, third, fourth] = PASSWORDS;
+    let samples = [password_and(first, first), password_and(second, second), password_and(third, first)];
+    assert_eq!(told(&samples, &[], &password_and(fourth, first)), [""; 0]);
+}
+
+#[test]
+fn a_digest_that_has_lost_its_leading_zero_is_still_a_hash() {
+    let run = |password: &str| password_and(password, hex(sha256(password)).trim_start_matches('0'));
+    let unlucky = (0..).map(|number| format!("password {number}")).find(|text| hex(sha256(text)).starts_with('0'));
+    assert_eq!(told(&PASSWORDS.map(run), &[], &run(&unlucky.unwrap())), [""; 0]);
+}
+
+#[test]
+fn random_values_beyond_the_limit_are_admitted_to_be_uncompared() {
+    let run = |count: usize, password: &str| {
+        let values: Vec<String> = (0..count).map(|number| format!("{password} {number}")).collect();
+        state(&[map("m", json!({"values": values}))])
+    };
+    for (count, is_too_many) in [(RELATED_VALUES_MAX, false), (RELATED_VALUES_MAX + 1, true)] {
+        let expected = expecting(&[run(count, PASSWORDS[0]), run(count, PASSWORDS[1])], &[]);
+        assert_eq!(expected.has_too_many_random_values(), is_too_many);
+    }
+}
+
+#[test]
+fn a_change_of_an_ignored_field_is_told_from_any_other() {
+    let run = |beat: &str, other: &str| state(&[map("m", json!({"beat": beat, "other": other}))]);
+    let expected = expecting(&[], &["*/m data.beat"]);
+    assert!(expected.differ_only_where_ignored(&run("1", "a"), &run("2", "a")));
+    assert!(!expected.differ_only_where_ignored(&run("1", "a"), &run("2", "b")));
 }

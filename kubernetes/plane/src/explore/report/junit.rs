@@ -20,12 +20,9 @@ pub(crate) enum Outcome {
     Skipped {
         reason: String,
     },
-    /// JUnit has no third verdict, so it becomes a failure of the type `suspicious`.
-    Suspicious {
-        headline: String,
-        text: String,
-    },
-    Failed {
+    /// JUnit has no verdict between success and failure, so a milder one becomes the type of a failure.
+    NotPassed {
+        verdict: Verdict,
         headline: String,
         text: String,
     },
@@ -33,28 +30,28 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     pub(crate) fn new(verdict: Verdict, headline: &str, text: &str) -> Self {
-        let headline = headline.to_owned();
-        let text = text.to_owned();
         match verdict {
             Verdict::Passed => Self::Passed,
-            Verdict::Suspicious => Self::Suspicious { headline, text },
-            Verdict::Failed => Self::Failed { headline, text },
+            _ => Self::NotPassed { verdict, headline: headline.to_owned(), text: text.to_owned() },
         }
     }
 
     pub(crate) fn verdict(&self) -> Verdict {
         match self {
             Self::Passed | Self::Skipped { .. } => Verdict::Passed,
-            Self::Suspicious { .. } => Verdict::Suspicious,
-            Self::Failed { .. } => Verdict::Failed,
+            Self::NotPassed { verdict, .. } => *verdict,
         }
     }
 }
 
 impl Case {
-    /// The case for the runs without faults, and for the search as a whole.
+    /// The case for the runs without faults.
     pub(crate) fn without_faults(outcome: Outcome) -> Self {
         Self { name: "without faults".to_owned(), duration: Duration::ZERO, outcome }
+    }
+
+    pub(crate) fn of_whole_search(outcome: Outcome) -> Self {
+        Self { name: "the whole search".to_owned(), duration: Duration::ZERO, outcome }
     }
 
     pub(crate) fn verdict(&self) -> Verdict {
@@ -70,8 +67,10 @@ impl Case {
         let status = match &self.outcome {
             Outcome::Passed => TestCaseStatus::success(),
             Outcome::Skipped { reason } => TestCaseStatus::skipped().set_message(valid(reason)).clone(),
-            Outcome::Suspicious { headline, text } => failure(headline, text).set_type("suspicious").clone(),
-            Outcome::Failed { headline, text } => failure(headline, text),
+            Outcome::NotPassed { verdict: Verdict::Failed, headline, text } => failure(headline, text),
+            Outcome::NotPassed { verdict, headline, text } => {
+                failure(headline, text).set_type(verdict.to_string()).clone()
+            }
         };
 
         let mut case = TestCase::new(valid(&self.name), status);
@@ -88,6 +87,11 @@ pub(crate) fn check_target(path: &Path) -> Result<()> {
         ensure!(matches!(start[..], [] | [b'<']), "--junit would overwrite {}, which is not XML", path.display());
     }
     check_writable("--junit", path)
+}
+
+/// Overwrites any old report, so that it cannot be mistaken for the result if this search is aborted.
+pub(crate) fn write_unfinished(path: &Path) -> Result<()> {
+    write(path, &[Case::of_whole_search(Outcome::new(Verdict::Incomplete, "the search did not end", ""))])
 }
 
 pub(crate) fn write(path: &Path, cases: &[Case]) -> Result<()> {

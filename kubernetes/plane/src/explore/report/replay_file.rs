@@ -11,7 +11,7 @@ use std::path::Path;
 const SEARCH_FLAGS: [&str; 13] = [
     "explore",
     "time",
-    "timeout",
+    "no-pairs",
     "runs",
     "fail-fast",
     "report",

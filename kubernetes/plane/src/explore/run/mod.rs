@@ -18,6 +18,7 @@ use super::compare::{Difference, Expected, State};
 use mechi_apiserver::faults::{ExemptWrites, Fault, Injected, Plan, RealCluster, Step};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +103,8 @@ pub(crate) struct Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     Passed,
+    /// No run went wrong, but not everything was tried and compared. A single run never has this verdict.
+    Incomplete,
     /// The test has passed, but something has happened that a person should look at.
     Suspicious,
     Failed,
@@ -114,7 +117,19 @@ impl Verdict {
             Self::Failed => 1,
             // 2 means a wrong command line.
             Self::Suspicious => 3,
+            Self::Incomplete => 4,
         }
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Passed => "passed",
+            Self::Incomplete => "incomplete",
+            Self::Suspicious => "suspicious",
+            Self::Failed => "failed",
+        })
     }
 }
 

@@ -208,7 +208,7 @@ impl Scene<'_> {
             return write_new(waiting_mark, "");
         }
 
-        let seconds = self.test.patience.as_secs();
+        let seconds = self.test.patience().as_secs();
         announce(&format!("{reason}; waiting up to {seconds} s whether the operator recovers (--patience)"));
         Ok(())
     }

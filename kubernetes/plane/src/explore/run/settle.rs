@@ -29,6 +29,8 @@ pub(super) struct Settler<'a> {
     differences: Vec<Difference>,
     /// The last change, or the last moment at which the operator was still starting.
     quiet_since: Instant,
+    /// The last change to anything that `--ignore` does not name.
+    last_compared_change: Instant,
     longest_pause: Duration,
     has_timed_out: bool,
 }
@@ -53,6 +55,7 @@ impl<'a> Settler<'a> {
             state,
             differences,
             quiet_since: now,
+            last_compared_change: now,
             longest_pause: Duration::ZERO,
             has_timed_out: false,
         })
@@ -133,7 +136,8 @@ impl<'a> Settler<'a> {
     }
 
     pub(super) fn record(mut self, run: &mut Run) {
-        self.state.is_unsettled = self.has_timed_out && !self.is_settled();
+        let has_just_changed = self.last_compared_change.elapsed() < self.comparison.settle.max(EXPECTED_QUIET);
+        self.state.is_unsettled = self.has_timed_out && has_just_changed && !self.is_settled();
         run.state = Some(self.state);
         run.pause = self.longest_pause;
     }
@@ -156,6 +160,9 @@ impl<'a> Settler<'a> {
         {
             self.longest_pause = self.longest_pause.max(self.quiet_since.elapsed());
             self.differences = self.comparison.expected.compare(&state);
+            if !self.comparison.expected.differ_only_where_ignored(&self.state, &state) {
+                self.last_compared_change = Instant::now();
+            }
             self.state = state;
             self.quiet_since = Instant::now();
         }

@@ -66,6 +66,10 @@ impl Coverage {
         self.at(Stage::Injected).next().is_some()
     }
 
+    pub(super) fn has_too_many_steps(&self) -> bool {
+        self.exempt.contains_key(&Exemption::TooMany)
+    }
+
     /// Returns "N of M writes got a fault", and a line for each reason why others got none.
     pub(super) fn describe(&self, why_untried: &str, why_missed: &str) -> String {
         let total = self.writes.len() + self.exempt.values().sum::<usize>();

@@ -3,6 +3,7 @@
 
 use super::shrink::{End, Rerun, Shrinker, Shrunk};
 use crate::explore::calibrate::{BROKEN, Calibration, calibrate, judge_clean_runs};
+use crate::explore::conclusion::{Gap, Results};
 use crate::explore::pool::{Patience, Pool};
 use crate::explore::progress::Progress;
 use crate::explore::report::junit::{self, Case, Outcome};
@@ -22,29 +23,19 @@ use std::time::Duration;
 
 const FLAKY: &str = "the command is flaky: it also failed in a run without faults, so no seed is to blame";
 
-const UNTESTED: &str =
-    "nothing was tested: only writes and watches with the file in KUBECONFIG get faults, and not from every seed";
-
-/// Returns the exit code of the first run that goes wrong.
-pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
+/// Ends at the first run that goes wrong.
+pub(crate) async fn search(pool: &Pool<'_>) -> Result<Results> {
     if let Some(path) = &pool.test.faults_to {
         replay_file::check_target(path)?;
     }
-
-    let mut cases = Vec::new();
-    let code = match run_clean(pool).await? {
-        0 => run_seeds(pool, &mut cases).await?,
-        code => code,
-    };
-
     if let Some(path) = &pool.test.junit {
-        if code != 0 && cases.iter().all(|case| case.verdict() == Verdict::Passed) {
-            let outcome = Outcome::new(Verdict::Failed, "the command is broken, or the search was stopped", "");
-            cases.push(Case::without_faults(outcome));
-        }
-        junit::write(path, &cases)?;
+        junit::write_unfinished(path)?;
     }
-    Ok(code)
+
+    match run_clean(pool).await? {
+        0 => run_seeds(pool).await,
+        code => Ok(Results::without_faults(pool, code)),
+    }
 }
 
 /// Does the runs without faults that the seeds need first, and returns their exit code.
@@ -71,7 +62,7 @@ async fn run_clean(pool: &Pool<'_>) -> Result<u8> {
 }
 
 /// Judges the seeds in their order, so that the lowest one that goes wrong is reported.
-async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
+async fn run_seeds(pool: &Pool<'_>) -> Result<Results> {
     let first = u64::from(pool.test.seed.unwrap_or(1));
     let count = pool.test.seeds.unwrap_or(1) as usize;
     pool.progress.replace(Progress::new("seeds", count).within(Duration::MAX));
@@ -83,6 +74,7 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
     let mut results =
         stream::iter(seeds).map(|seed| async move { (seed, run_seed(pool, seed, last).await) }).buffered(window);
 
+    let mut cases = Vec::new();
     let mut injected = 0;
     while let Some((seed, result)) = results.next().await {
         let name = format!("seed {seed}");
@@ -101,27 +93,22 @@ async fn run_seeds(pool: &Pool<'_>, cases: &mut Vec<Case>) -> Result<u8> {
 
         // Let the remaining runs finish. Dropping them would kill their workers and leave child processes running.
         results.count().await;
-        let Some(run) = result? else { return Ok(1) };
-        let code = pool.exit_code(&run).max(1);
-        if !pool.is_stopped() {
-            evidence::print_output(&run);
-            cases.push(Case { name, duration: run.duration, outcome: blame(pool, seed, run).await? });
-        }
-        return Ok(code);
+        let Some(run) = result?.filter(|_| !pool.is_stopped()) else {
+            return Ok(Results { cases, ..Results::default() });
+        };
+        evidence::print_output(&run);
+        let command_code = run.code;
+        cases.push(Case { name, duration: run.duration, outcome: blame(pool, seed, run).await? });
+        return Ok(Results { cases, gaps: Vec::new(), command_code });
     }
 
     announce(&format!("seeds that passed: {count}; faults in all: {injected}"));
-    // Seeds may choose no fault by chance, so scripts rely on the exit code 0 here.
-    if injected == 0 {
-        announce(UNTESTED);
-    }
-
     let outcome = judge_clean_runs(pool);
-    let verdict = outcome.verdict();
-    if verdict != Verdict::Passed {
+    if outcome.verdict() != Verdict::Passed {
         cases.push(Case::without_faults(outcome));
     }
-    Ok(verdict.exit_code())
+    let gaps = if injected == 0 { vec![Gap::NoSeededFault] } else { Vec::new() };
+    Ok(Results { cases, gaps, command_code: 0 })
 }
 
 /// Runs `seed`, unless it is greater than `last`. If the seed does not pass, lowers `last` to it.
@@ -191,7 +178,8 @@ async fn blame(pool: &Pool<'_>, seed: u64, mut run: Run) -> Result<Outcome> {
 async fn failure_without_faults(pool: &Pool<'_>, failed: &Run) -> Result<Option<Outcome>> {
     let report = |headline: &str, run: &Run| {
         announce(headline);
-        Some(Outcome::new(Verdict::Failed, headline, &evidence::describe(run, &pool.differences(run))))
+        let verdict = pool.verdict(run).max(Verdict::Suspicious);
+        Some(Outcome::new(verdict, headline, &evidence::describe(run, &pool.differences(run))))
     };
 
     if pool.clean().runs == 0
@@ -216,6 +204,7 @@ async fn shrink(pool: &Pool<'_>, path: &Path, smallest: &mut Run) -> Result<Shru
     let faults = smallest.faults.clone();
     let fault_count = faults.len();
     let code = pool.exit_code(smallest);
+    let is_overdue = smallest.is_overdue;
     let rerun = async |plan: Vec<Fault>| {
         let Some(run) = pool.run(Plan::Listed(plan), Patience::Brief).await? else { return Ok(Rerun::Stopped) };
         pool.progress.borrow_mut().done += 1;
@@ -224,7 +213,7 @@ async fn shrink(pool: &Pool<'_>, path: &Path, smallest: &mut Run) -> Result<Shru
         }
 
         // A different exit code may mean a different failure, whose output the user has not seen, so it does not count.
-        if run.is_overdue || pool.exit_code(&run) != code {
+        if run.is_overdue != is_overdue || pool.exit_code(&run) != code {
             return Ok(Rerun::Passed);
         }
         if (1..smallest.faults.len()).contains(&run.faults.len()) {

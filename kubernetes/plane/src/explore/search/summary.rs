@@ -1,15 +1,16 @@
-//! The score of a systematic search, and its last lines with the verdict.
+//! The score of a systematic search, and its summary.
 
 use super::coverage::{Coverage, Stage};
 use crate::explore::calibrate::report_variations;
+use crate::explore::conclusion::{Gap, Results};
 use crate::explore::flags::Test;
 use crate::explore::pool::Pool;
-use crate::explore::report::junit::{self, Case, Outcome};
+use crate::explore::report::junit::{Case, Outcome};
 use crate::explore::report::{self, evidence};
 use crate::explore::run::{Run, Verdict};
 use crate::explore::text::announce;
 use anyhow::Result;
-use mechi_apiserver::faults::{Fault, StepClass};
+use mechi_apiserver::faults::{Fault, Kind, StepClass};
 use mechi_apiserver::shown_duration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,8 +28,8 @@ pub(super) struct Score {
     /// The number of tried plans with a fault that was not injected, because its step never occurred or was an envtest
     /// suite's own write.
     pub(super) missed: usize,
-    /// The single faults among them.
-    pub(super) missed_singles: usize,
+    /// Those among them whose step never occurred.
+    pub(super) unreached: usize,
 
     pub(super) bugs: usize,
     /// The number of findings that fail the search, including the bugs.
@@ -39,18 +40,17 @@ pub(super) struct Score {
 /// How a search has ended, and where its files go.
 pub(super) struct Ending<'a> {
     /// Why plans were left untried.
-    pub(super) reason: &'a str,
+    pub(super) reason: &'static str,
     pub(super) duration: Duration,
     pub(super) folder: &'a Path,
     pub(super) junit: &'a Path,
 }
 
 impl Score {
-    pub(super) fn count_run(&mut self, plan: &[Fault], run: &Run) {
+    pub(super) fn count_run(&mut self, plan: &[Fault], run: &Run, is_unreached: bool) {
         if let [single] = plan {
             self.untried_singles.remove(single);
             self.tried_singles += 1;
-            self.missed_singles += usize::from(!run.has_injected(single));
         } else {
             self.tried_pairs += 1;
         }
@@ -59,12 +59,13 @@ impl Score {
             self.coverage.advance(fault, if run.has_injected(fault) { Stage::Injected } else { Stage::Missed });
         }
         self.missed += usize::from(!plan.iter().all(|fault| run.has_injected(fault)));
+        self.unreached += usize::from(is_unreached);
     }
 
-    /// Writes the JUnit report, prints the summary, and returns the verdict.
-    pub(super) fn conclude(mut self, pool: &Pool<'_>, ending: &Ending<'_>) -> Result<Verdict> {
-        let overall = self.overall_outcome(pool, ending)?;
-        self.cases.insert(0, Case::without_faults(overall));
+    /// Prints the summary.
+    pub(super) fn summarize(mut self, pool: &Pool<'_>, ending: &Ending<'_>) -> Result<Results> {
+        let clean = self.clean_outcome(pool, ending)?;
+        self.cases.insert(0, Case::without_faults(clean));
         for fault in &self.untried_singles {
             let outcome = Outcome::Skipped { reason: format!("not tried: {}", ending.reason) };
             self.cases.push(Case {
@@ -73,7 +74,6 @@ impl Score {
                 outcome,
             });
         }
-        junit::write(ending.junit, &self.cases)?;
 
         self.print_effort(pool.test, ending);
         announce(&self.coverage.describe(ending.reason, why_missed(pool.test)));
@@ -83,25 +83,12 @@ impl Score {
             announce("to repeat a finding on real Kubernetes, add --confirm-on KUBECONFIG to its replay");
         }
 
-        let verdict = self.cases.iter().map(Case::verdict).max().unwrap_or(Verdict::Failed);
-        announce(&format!("verdict: {}", self.describe(verdict)));
-        Ok(verdict)
+        let gaps = self.gaps(&pool.test.faults, ending.reason);
+        Ok(Results { cases: self.cases, gaps, command_code: 0 })
     }
 
-    fn describe(&self, verdict: Verdict) -> &'static str {
-        let has_mostly_missed =
-            2 * self.missed > self.tried_singles + self.tried_pairs || 2 * self.missed_singles > self.tried_singles;
-        match verdict {
-            Verdict::Passed if has_mostly_missed => "passed, but most faults or pairs were not injected",
-            Verdict::Passed if !self.untried_singles.is_empty() => "passed, but not all faults were tried",
-            Verdict::Passed => "passed",
-            Verdict::Suspicious => "suspicious",
-            Verdict::Failed => "failed",
-        }
-    }
-
-    /// Judges what belongs to no single fault: the runs without faults, and whether the search has tested anything.
-    fn overall_outcome(&mut self, pool: &Pool<'_>, ending: &Ending<'_>) -> Result<Outcome> {
+    /// Judges the runs without faults.
+    fn clean_outcome(&mut self, pool: &Pool<'_>, ending: &Ending<'_>) -> Result<Outcome> {
         let unsteadiness = report_variations(pool);
         self.suspicions += usize::from(unsteadiness.is_some());
 
@@ -113,33 +100,32 @@ impl Score {
             announce(&format!("{headline} ({}); see {}", evidence::failure_summary(flake), log.display()));
             return Ok(Outcome::new(Verdict::Failed, &headline, &evidence::describe(flake, &[])));
         }
-        if let Some(headline) = self.why_inconclusive(pool, ending.reason) {
-            announce(&headline);
-            return Ok(Outcome::new(Verdict::Failed, &headline, ""));
-        }
         Ok(unsteadiness.map_or(Outcome::Passed, |headline| Outcome::new(Verdict::Suspicious, &headline, "")))
     }
 
-    /// Returns the reason why the search is inconclusive, or `None` if it has tested enough.
-    fn why_inconclusive(&self, pool: &Pool<'_>, reason: &str) -> Option<String> {
-        let kinds = &pool.test.faults;
-        let wants_writes = kinds.is_empty() || kinds.iter().any(|kind| kind.class() == StepClass::Write);
-        let has_missed_all_writes = wants_writes && !self.coverage.has_injected();
-        let tried = self.tried_singles + self.tried_pairs;
-
-        if tried == 0 && self.untried_singles.is_empty() {
-            Some("nothing was tested: no fault fits; only requests with KUBECONFIG get faults".to_owned())
-        } else if tried == 0 {
-            Some(format!("nothing was tested: {reason}"))
-        } else if tried == self.missed {
-            Some(format!("nothing was tested: {}", why_missed(pool.test)))
-        } else if pool.is_stopped() {
-            Some(reason.to_owned())
-        } else if has_missed_all_writes && self.findings == 0 {
-            Some("too little was tested: no write got a fault; if the program only reads, name its --faults".to_owned())
-        } else {
-            None
+    /// Lists what the search has left undone. `kinds` are those of `--faults`.
+    fn gaps(&self, kinds: &[Kind], reason: &'static str) -> Vec<Gap> {
+        let faults = self.untried_singles.len();
+        let pairs = self.known_pairs - self.tried_pairs;
+        if self.tried_singles + faults == 0 {
+            return vec![Gap::NoFaultFits];
         }
+
+        let mut gaps = Vec::new();
+        let wants_writes = kinds.is_empty() || kinds.iter().any(|kind| kind.class() == StepClass::Write);
+        if wants_writes && !self.coverage.has_injected() && faults == 0 {
+            gaps.push(Gap::NoWriteFault);
+        }
+        if faults + pairs > 0 {
+            gaps.push(Gap::Untried { faults, pairs, reason });
+        }
+        if self.unreached > 0 {
+            gaps.push(Gap::Missed(self.unreached));
+        }
+        if self.coverage.has_too_many_steps() {
+            gaps.push(Gap::TooManySteps);
+        }
+        gaps
     }
 
     fn print_effort(&self, test: &Test, ending: &Ending<'_>) {
@@ -179,21 +165,23 @@ pub(super) fn why_missed(test: &Test) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mechi_apiserver::faults::{Injected, Kind};
+    use mechi_apiserver::faults::Injected;
 
     #[test]
-    fn a_search_that_has_missed_most_faults_does_not_plainly_pass() {
-        let plan = [Fault { fault: Kind::Conflict, object: "a".to_owned(), nth: 1 }];
+    fn a_single_fault_or_pair_that_was_not_tried_or_not_injected_is_a_gap() {
+        let plan = [Fault { fault: Kind::Delay, object: "a".to_owned(), nth: 1 }];
         let hit = Run { faults: vec![Injected { fault: plan[0].clone(), step: String::new() }], ..Run::default() };
+        let gaps = |score: &Score| score.gaps(&[Kind::Delay], "why");
 
         let mut score = Score::default();
-        score.count_run(&plan, &hit);
-        score.count_run(&plan, &Run::default());
-        assert_eq!(score.describe(Verdict::Passed), "passed");
+        assert_eq!(gaps(&score), [Gap::NoFaultFits]);
+        score.untried_singles.insert(plan[0].clone());
+        assert_eq!(gaps(&score), [Gap::Untried { faults: 1, pairs: 0, reason: "why" }]);
+        score.count_run(&plan, &hit, false);
+        assert_eq!(gaps(&score), []);
 
-        // Injected pairs do not make up for single faults.
-        score.tried_pairs = 10;
-        score.count_run(&plan, &Run::default());
-        assert_eq!(score.describe(Verdict::Passed), "passed, but most faults or pairs were not injected");
+        score.known_pairs = 1;
+        score.count_run(&plan, &Run::default(), true);
+        assert_eq!(gaps(&score), [Gap::Untried { faults: 0, pairs: 1, reason: "why" }, Gap::Missed(1)]);
     }
 }

@@ -9,6 +9,7 @@ use super::candidates::{self, Chooser, Partners};
 use super::coverage::Coverage;
 use super::summary::{Ending, Score, why_missed};
 use crate::explore::calibrate::{Calibration, calibrate};
+use crate::explore::conclusion::Results;
 use crate::explore::pool::{Patience, Pool};
 use crate::explore::progress::Progress;
 use crate::explore::report::junit::{self, Case, Outcome};
@@ -16,7 +17,7 @@ use crate::explore::report::{self, evidence, replay_file};
 use crate::explore::run::{Run, Verdict};
 use crate::explore::text::{announce, printable};
 use crate::explore::verdict::{Cause, Finding, investigate};
-use crate::limits::{EXPLORE_TIME, INVESTIGATIONS_MAX, TRIALS_MAX};
+use crate::limits::{EXPLORE_TIME, INJECTION_TRIES_MAX, INVESTIGATIONS_MAX, TRIALS_MAX};
 use crate::log;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt as _;
@@ -35,16 +36,15 @@ const ENVTEST_HINT: &str =
 /// The headline for a difference that later also appeared without faults. The summary reports its location.
 const EXPLAINED: &str = "differs only where runs without faults do, too";
 
-/// Returns the exit code.
-pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
+pub(crate) async fn search(pool: &Pool<'_>) -> Result<Results> {
     let begun = Instant::now();
-    let folder = pool.test.report.clone().unwrap_or_else(|| "mechi-report".into());
-    let junit = pool.test.junit.clone().unwrap_or_else(|| folder.join("junit.xml"));
+    let folder = pool.test.report_folder();
+    let junit = pool.test.junit_path().expect("--explore has a default");
     prepare_report(&folder, &junit)?;
 
     let clean = match calibrate(pool).await? {
         Calibration::Passed(runs) => runs,
-        Calibration::Failed { exit_code } => return Ok(exit_code),
+        Calibration::Failed { exit_code } => return Ok(Results::without_faults(pool, exit_code)),
     };
     let traces: Vec<&[Step]> = clean.iter().map(|run| run.trace.as_slice()).collect();
     let chooser = Chooser::new(&pool.test.faults, &traces);
@@ -65,20 +65,19 @@ pub(crate) async fn search(pool: &Pool<'_>) -> Result<u8> {
         precedents: RefCell::default(),
     };
     search.try_all("faults", singles.len(), singles.into_iter().map(|fault| vec![fault])).await?;
-    search.try_pairs().await?;
+    if !pool.test.no_pairs {
+        search.try_pairs().await?;
+    }
 
     let reason = search.reason_to_end().unwrap_or("pairs wait until single faults find no bug");
     let ending = Ending { reason, duration: begun.elapsed(), folder: &folder, junit: &junit };
-    search.score.take().conclude(pool, &ending).map(Verdict::exit_code)
+    search.score.take().summarize(pool, &ending)
 }
 
 fn prepare_report(folder: &Path, junit: &Path) -> Result<()> {
     std::fs::create_dir_all(folder).with_context(|| format!("create --report {}", folder.display()))?;
     replay_file::check_writable("--report", &folder.join("junit.xml"))?;
-
-    // Overwrite any old report now, so that it cannot be mistaken for the result if this search is aborted.
-    let unfinished = Outcome::new(Verdict::Failed, "the command is broken, or the search did not end", "");
-    junit::write(junit, &[Case::without_faults(unfinished)])
+    junit::write_unfinished(junit)
 }
 
 fn announce_size(clean: &Run, faults: usize, slots: usize) {
@@ -161,11 +160,9 @@ impl Search<'_> {
     }
 
     async fn trial(&self, slot: SemaphorePermit<'_>, plan: Vec<Fault>) -> Result<()> {
-        let Some(run) = self.pool.run_in(slot, Plan::Listed(plan.clone()), Patience::Full).await? else {
-            return Ok(());
-        };
+        let Some(run) = self.run_until_injected(slot, &plan).await? else { return Ok(()) };
         self.pool.progress.borrow_mut().done += 1;
-        self.score.borrow_mut().count_run(&plan, &run);
+        self.score.borrow_mut().count_run(&plan, &run, self.has_missed(&plan, &run));
 
         let missed = Outcome::Skipped { reason: why_missed(self.pool.test).to_owned() };
         let outcome = if run.faults.is_empty() {
@@ -186,6 +183,37 @@ impl Search<'_> {
 
         self.score.borrow_mut().cases.push(Case { name: report::case_name(&plan), duration: run.duration, outcome });
         Ok(())
+    }
+
+    /// Runs a plan, and repeats it if the program takes another course and never reaches a fault's step.
+    async fn run_until_injected(&self, slot: SemaphorePermit<'_>, plan: &[Fault]) -> Result<Option<Run>> {
+        let listed = Plan::Listed(plan.to_vec());
+        let Some(mut run) = self.pool.run_in(slot, listed.clone(), Patience::Full).await? else { return Ok(None) };
+
+        for _ in 1..INJECTION_TRIES_MAX {
+            let is_in_vain = self.has_missed(plan, &run) && self.pool.verdict(&run) == Verdict::Passed;
+            if !is_in_vain || self.time_left().is_zero() {
+                break;
+            }
+            let Some(next) = self.pool.run(listed.clone(), Patience::Full).await? else { break };
+            if run.faults.is_empty() {
+                self.pool.learn_clean(&run);
+            }
+            run = next;
+        }
+        Ok(Some(run))
+    }
+
+    /// Whether a run lacks a fault that it should have had. An envtest suite's own writes are spared on purpose.
+    fn has_missed(&self, plan: &[Fault], run: &Run) -> bool {
+        let is_spared = |fault: &Fault| {
+            let is_its_write = |step: &Step| {
+                step.class() == Some(StepClass::Write) && step.object == fault.object && step.nth == fault.nth
+            };
+            let may_be_spared = self.pool.test.envtest && fault.fault.class() == StepClass::Write;
+            may_be_spared && self.chooser.repeatable(&run.trace).iter().any(is_its_write)
+        };
+        plan.iter().any(|fault| !run.has_injected(fault) && !is_spared(fault))
     }
 
     /// Saves a run that went wrong at once, and then finds out what it means.
