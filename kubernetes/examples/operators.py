@@ -65,7 +65,9 @@ class Api:
         raise ConnectionError(self.server)
 
     def events(self, path: str, **query: str) -> Iterator[tuple[str, Object]]:
-        lines = self("GET", path, params={"watch": "1"} | OWN | query, stream=True).iter_lines(chunk_size=None)
+        response = self("GET", path, params={"watch": "1"} | OWN | query, stream=True)
+        # None yields each chunk as it arrives. The library accepts it, although its annotations do not.
+        lines = response.iter_lines(chunk_size=None)  # type: ignore[call-overload]
         return ((event["type"], event["object"]) for event in map(json.loads, lines))
 
 
