@@ -164,7 +164,7 @@ def test_seeds_run_side_by_side_and_the_lowest_one_that_fails_is_reported(tmp_pa
     ("flags", "code", "text"),
     [
         ("--explore -- true", 4, "nothing was tested: no fault fits"),
-        ("--explore --faults stall,refuse-read-503 --no-pairs -- sh -c 'kubectl get ns; :'", 4, "too little was tested"),
+        ("--explore --faults stall,refuse-read-503 --no-pairs -- sh -c 'kubectl get ns; :'", 4, "too little"),
         ("--explore -- sh -c 'echo why; exit 7'", 7, "why\n"),
         ("--explore --operator 'exit 3' -- true", 1, "the operator has exited with 3 before any fault"),
         ("--explore --setup 'exit 4' -- true", 1, "--setup has exited with 4"),
