@@ -212,10 +212,11 @@ impl<'a> StatefulSet<'a> {
                 continue;
             }
 
-            // Deleting a pod that is unavailable anyway costs nothing.
+            // Deleting a pod that is unavailable anyway costs nothing. So the search goes on without a budget: a lower
+            // pod may have used it up, and may need the update to become available.
             if step.is_available(pod) {
                 if budget <= 0 {
-                    return;
+                    continue;
                 }
                 budget -= 1;
             }
