@@ -2,7 +2,7 @@
 
 use super::script::{self, FullScript, Malformed};
 use super::stage::{self, NextStage, Stage};
-use super::{Fleet, lease, node, pod};
+use super::{Fleet, SIMULATED, lease, node, pod};
 use crate::controllers::Now;
 use mechi_model::cache::{Cache, ReflectorCache as _};
 use mechi_model::keys::{self, Kind, ObjectKey};
@@ -45,12 +45,13 @@ impl Fleet {
     }
 
     /// Takes the first action that is needed: registering the node, writing its heartbeat, adopting it by adding its
-    /// labels and address, or reporting it as ready.
+    /// labels and address, tainting it, or reporting it as ready.
     fn reconcile_node(&mut self, cache: &Cache, name: &str, now: Now) -> Option<Txn> {
         let stored = cache.get::<Node>("", name);
         if stored.is_some_and(|stored| node::is_real(stored)) {
             return self.withdraw_heartbeat(cache, name);
         }
+        let needs_taint = self.has_real_node();
         let state = self.nodes.get_mut(name)?;
         let lease = self.leases[state.group]?;
 
@@ -60,7 +61,7 @@ impl Fleet {
             if state.is_registered || !has_listed {
                 return None;
             }
-            return node::register(cache, name, &self.template, &mut self.addresses, lease, now.time);
+            return node::register(cache, name, &self.template, needs_taint, &mut self.addresses, lease, now.time);
         };
         if !state.is_registered {
             state.is_registered = true;
@@ -76,6 +77,9 @@ impl Fleet {
                 return Some(txn);
             }
             state.is_adopted = true;
+        }
+        if needs_taint && let Some(txn) = node::add_taint(stored) {
+            return Some(txn);
         }
 
         self.queue.add(lease::key(name), Priority::Review);
@@ -106,6 +110,11 @@ impl Fleet {
             self.forget_pod(key);
             return NextStep::Nothing;
         };
+        if self.must_reject(cache, pod) {
+            let rejection = pod::reject(pod, now.time);
+            self.forget_pod(key);
+            return rejection.into();
+        }
         if let Some(txn) = pod::replace_duplicate_address(pod, cache, &mut self.addresses) {
             return NextStep::Write(txn);
         }
@@ -123,6 +132,15 @@ impl Fleet {
                 pod::fail_for_invalid_script(pod, &malformed.to_string(), now.time).into()
             }
         }
+    }
+
+    fn must_reject(&self, cache: &Cache, pod: &Pod) -> bool {
+        if pod.has_ended() || pod.metadata.is_terminating() || asks_for_simulation(pod) {
+            return false;
+        }
+
+        let is_node_tainted = cache.get::<Node>("", &pod.spec.node_name).is_some_and(|node| node::has_taint(node));
+        self.has_real_node() || is_node_tainted || pod.status.reason == pod::NOT_SIMULATED
     }
 
     /// The fleet's script, with the parts that the pod's annotation overrides.
@@ -180,4 +198,9 @@ impl Fleet {
         self.timers.insert(key.clone(), Timer { pod_created: pod.created, stage: next.stage, due_ms });
         due_ms
     }
+}
+
+/// Whether a pod tolerates the taint of simulated nodes by its key. A toleration of all taints does not count.
+fn asks_for_simulation(pod: &Pod) -> bool {
+    pod.spec.tolerations.iter().any(|toleration| toleration.key == SIMULATED && toleration.tolerates(&node::taint()))
 }

@@ -9,6 +9,14 @@
 //! anyway. Like a kubelet, a node registers once: a deleted node stays deleted. A fleet stops simulating a node if a
 //! real node takes its name.
 //!
+//! # Beside real nodes
+//!
+//! A simulated pod reports work that was never done. So while the cluster has a real node, the fleet simulates only the
+//! pods whose toleration names the key [`SIMULATED`]. It taints its nodes with that key, and rejects every other pod
+//! that is bound to them anyway, as a kubelet rejects a pod that does not fit. The taint alone would leave a gap until
+//! it is written. The rejection leaves none: the cache shows a real node no later than any pod that is bound after it.
+//! The taint and the rejections stay when the last real node is deleted, since it may be about to register again.
+//!
 //! # Stale caches and crashes
 //!
 //! Each write guards the pod or node that it is for. A pod's next stage follows from its stored status, so a restarted
@@ -40,7 +48,7 @@ use mechi_model::queue::{Priority, Queue};
 use mechi_model::types::pod::{Pod, Resources};
 use mechi_model::types::resource::{Resource as _, Stored};
 use script::{FullScript, Script};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The TTL of a heartbeat.
 pub const HEARTBEAT_TTL_MS: u64 = 10_000;
@@ -118,6 +126,8 @@ pub struct Fleet {
     nodes: BTreeMap<String, SimulatedNode>,
     /// The nodes that are dead and will return, by name.
     outages: BTreeMap<String, Outage>,
+    /// The names of the cluster's real nodes.
+    real_nodes: BTreeSet<String>,
     /// The store's lease for each group of nodes.
     leases: Vec<Option<LeaseId>>,
     /// The nodes, pods and Lease objects that may need a write.
@@ -252,7 +262,7 @@ impl Fleet {
             }
             match change.key.kind {
                 Kind::Pod => self.pod_changed(cache, &change.key),
-                Kind::Node => self.node_changed(change),
+                Kind::Node => self.node_changed(cache, change),
                 Kind::Namespace if change.key.name() == lease::NAMESPACE => {
                     for name in self.nodes.keys() {
                         self.queue.add(lease::key(name), Priority::Review);
@@ -283,7 +293,7 @@ impl Fleet {
         }
     }
 
-    fn node_changed(&mut self, change: &Change) {
+    fn node_changed(&mut self, cache: &Cache, change: &Change) {
         let name = change.key.name();
         self.queue_node(name);
 
@@ -292,6 +302,30 @@ impl Fleet {
         let is_real = matches!(&change.new, Some(Object::Node(node)) if node::is_real(node));
         if is_real && self.kill(name).is_some() {
             tracing::warn!(node = name, "a real node has this name, so it is not simulated");
+        }
+
+        let had_real_node = self.has_real_node();
+        if is_real {
+            self.real_nodes.insert(name.to_owned());
+        } else {
+            self.real_nodes.remove(name);
+        }
+        if is_real && !had_real_node {
+            self.queue_all(cache);
+        }
+    }
+
+    fn has_real_node(&self) -> bool {
+        !self.real_nodes.is_empty()
+    }
+
+    /// Queues all living nodes, and then their pods.
+    fn queue_all(&mut self, cache: &Cache) {
+        for name in self.nodes.keys() {
+            self.queue.add(node_key(name), Priority::Change);
+        }
+        for pod in self.nodes.keys().flat_map(|name| cache.on_node(name)) {
+            self.queue.add(pod.key(), Priority::Change);
         }
     }
 

@@ -1,4 +1,4 @@
-//! A simulated node's own writes: its registration, labels, address, heartbeat and condition Ready.
+//! A simulated node's own writes: its registration, labels, address, taint, heartbeat and condition Ready.
 
 use super::addresses::{self, Addresses, UNREGISTERED};
 use super::{NodeTemplate, SIMULATED};
@@ -9,7 +9,7 @@ use mechi_model::json::Json;
 use mechi_model::keys;
 use mechi_model::kv::{LeaseId, Txn};
 use mechi_model::types::meta::{Condition, ObjectMeta, set_condition};
-use mechi_model::types::node::{Node, NodeAddress, NodeStatus};
+use mechi_model::types::node::{Node, NodeAddress, NodeStatus, Taint};
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::time::Time;
 use std::net::Ipv4Addr;
@@ -46,6 +46,7 @@ pub(super) fn register(
     cache: &Cache,
     name: &str,
     template: &NodeTemplate,
+    needs_taint: bool,
     addresses: &mut Addresses,
     lease: LeaseId,
     now: Time,
@@ -56,6 +57,9 @@ pub(super) fn register(
         ..Default::default()
     };
     set_labels(&mut node.metadata, template);
+    if needs_taint {
+        node.spec.taints.push(taint());
+    }
     let address = addresses.assign(&node.key(), UNREGISTERED);
     describe_machine(&mut node, address);
     set_ready(&mut node, now);
@@ -90,6 +94,26 @@ pub(super) fn adopt(node: &Stored<Node>, template: &NodeTemplate, addresses: &mu
     }
     describe_machine(&mut updated, addresses.assign(&node.key(), node.created));
     update(node, updated, UpdateScope::Status).ok().flatten()
+}
+
+/// The taint that keeps pods off the simulated nodes of a cluster with real ones.
+pub(super) fn taint() -> Taint {
+    Taint { key: SIMULATED.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() }
+}
+
+pub(super) fn has_taint(node: &Node) -> bool {
+    node.spec.taints.iter().any(|taint| taint.key == SIMULATED && taint.effect == "NoSchedule")
+}
+
+/// Gives a node the [`taint`]; `None` if it has it already.
+pub(super) fn add_taint(node: &Stored<Node>) -> Option<Txn> {
+    if has_taint(node) {
+        return None;
+    }
+
+    let mut updated = node.to_object();
+    updated.spec.taints.push(taint());
+    update(node, updated, UpdateScope::Spec).ok().flatten()
 }
 
 /// Writes that a node is ready, and gives it a new address if an older object has the same address; `None` if neither

@@ -1,21 +1,25 @@
 //! The status that a simulated node writes for a pod in each stage, as a kubelet would.
 
 use super::addresses::{self, Addresses, UNREGISTERED};
-use super::node_key;
 use super::script::FullScript;
 use super::stage::Stage;
+use super::{SIMULATED, node, node_key};
 use mechi_model::cache::Cache;
 use mechi_model::client::change::{Deletion, UpdateScope, delete, update};
 use mechi_model::digest::fnv;
 use mechi_model::kv::{Revision, Txn};
 use mechi_model::types::meta::{Condition, holds, set_condition};
 use mechi_model::types::node::Node;
+use mechi_model::types::placement::tolerates;
 use mechi_model::types::pod::{Container, ContainerState, ContainerStatus, Pod, Running, Terminated, Waiting};
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::time::Time;
 
 /// The exit code of a container that SIGTERM has ended.
 const SIGTERM_EXIT_CODE: i32 = 143;
+
+/// The reason in the status of a rejected pod.
+pub(super) const NOT_SIMULATED: &str = "NotSimulated";
 
 /// The write with which a pod enters a stage; `None` if nothing changes.
 pub(super) fn enter_stage(
@@ -46,6 +50,28 @@ pub(super) fn enter_stage(
 
 pub(super) fn fail_for_invalid_script(pod: &Stored<Pod>, message: &str, now: Time) -> Option<Txn> {
     update_status(pod, |pod| fail(pod, 1, "InvalidScript", message, now))
+}
+
+/// Rejects a pod that has not asked to be simulated; `None` if its status says so already.
+///
+/// The pod fails, so that its controller replaces it on a real node. But a new pod that tolerates all taints stays
+/// pending: its replacements could be bound to a simulated node again, without end.
+pub(super) fn reject(pod: &Stored<Pod>, now: Time) -> Option<Txn> {
+    let message = format!(
+        "node {} is simulated, and the cluster has a real node: to simulate the pod, give it a toleration with the key \
+         {SIMULATED}; to run it, keep it off the nodes with that label",
+        pod.spec.node_name
+    );
+
+    let stays_pending = !pod.is_running() && tolerates(&pod.spec, &node::taint());
+    update_status(pod, |pod| {
+        if stays_pending {
+            pod.status.reason = NOT_SIMULATED.to_owned();
+            pod.status.message = message;
+        } else {
+            fail(pod, 1, NOT_SIMULATED, &message, now);
+        }
+    })
 }
 
 /// Gives a pod a new address if an older object has the same address; `None` if there is no such conflict.

@@ -373,6 +373,41 @@ fn a_real_node_with_the_name_of_a_simulated_one_and_its_pods_are_left_alone() {
 }
 
 #[test]
+fn beside_a_real_node_only_a_pod_that_names_the_taint_is_simulated() {
+    let mut world = World::new(2, "start=0ms");
+    let bind_tolerant = |world: &mut World, name: &str, toleration: Value| {
+        world.bind(name, "n1", None);
+        let mut pod = world.pod(name).expect("it is there").to_object();
+        pod.spec.tolerations.push(serde_json::from_value(toleration).expect("a toleration"));
+        world.store.txn(&Txn::new().put(pod.key().to_string(), pod.to_stored())).expect("written");
+    };
+    let is_tainted = |world: &World| ["n0", "n1"].map(|name| world.node(name).spec.taints == [node::taint()]);
+    world.bind("earlier", "n0", None);
+    world.pass(200);
+    assert_eq!((&*world.phase("earlier").0, is_tainted(&world)), ("Running", [false; 2]));
+
+    // These pods are bound before the fleet has seen the real node, and so before any taint.
+    let real = json!({"metadata": {"name": "real"}, "status": {"nodeInfo": {"kubeletVersion": "v1.34.3"}}});
+    world.put_node(&real);
+    world.bind("raced", "n0", None);
+    bind_tolerant(&mut world, "tolerates-all", json!({"operator": "Exists"}));
+    bind_tolerant(&mut world, "asks", json!({"key": SIMULATED, "operator": "Exists"}));
+    world.pass(500);
+
+    let expected = [("earlier", "Failed"), ("raced", "Failed"), ("tolerates-all", "Pending"), ("asks", "Running")];
+    for (name, phase) in expected {
+        let status = world.pod(name).expect("it is there").to_object().status;
+        assert_eq!((&*status.phase, status.reason == "NotSimulated"), (phase, name != "asks"), "{name}");
+    }
+    assert_eq!(is_tainted(&world), [true; 2]);
+
+    world.store.txn(&Txn::new().delete(world.node("real").key().to_string())).expect("written");
+    bind_tolerant(&mut world, "later", json!({"operator": "Exists"}));
+    world.pass(500);
+    assert_eq!((&*world.phase("later").0, is_tainted(&world)), ("Pending", [true; 2]));
+}
+
+#[test]
 fn a_node_owns_a_lease_that_it_renews_in_time_until_it_is_killed() {
     let mut world = World::new(2, "");
     world.pass(50);
