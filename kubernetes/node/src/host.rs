@@ -5,6 +5,9 @@
 //! idempotent, and also works if its change was never made. The next start, or `node undo`, can therefore clean up
 //! after a killed node.
 //!
+//! The node changes only what is its own, and filters only the packets of pods and Services. It needs IP forwarding,
+//! but leaves that setting to the administrator: other programs, such as Docker, may come to rely on it at any time.
+//!
 //! Two file locks coordinate this. The *node lock* gives one process the right to change the machine. The *programs
 //! lock* is held as long as any of the node's programs (containerd, the kubelet, kube-proxy) or containers is alive. An
 //! undo waits for the programs lock.
@@ -25,7 +28,6 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tokio::time::{Instant, sleep};
 
-pub(super) const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 
 pub(super) const ALREADY_RUNNING: &str = "a node runs on this machine already, and there can be only one";
@@ -44,7 +46,6 @@ pub(super) fn describe(layout: &Layout) -> String {
         "The node {name} ({address}) changes this machine as follows, and undoes it when it stops:
   links      {}, with the address {LOCAL_ADDRESS}; a veth for each pod
   routes     to {POD_NETWORK} (pods) and {services} (Services)
-  sysctl     net.ipv4.ip_forward = 1; if it was 0, only the packets of pods are forwarded
   nftables   the tables {tables}
   iptables   two rules that accept the packets of pods, if FORWARD drops packets (as with Docker)
   ports      {address}:{KUBELET_PORT} and :{PROXY_HEALTH_PORT}; {LOCAL_ADDRESS}:{DNS_PORT} and :{RELAY_PORT}; \
@@ -62,7 +63,6 @@ Whoever can create pods in the cluster can become root on this machine.",
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
-    was_forwarding: bool,
     /// Whether the node adds accept rules to iptables, which it does if the machine drops forwarded packets by default.
     has_forward_rules: bool,
     /// The mount points that did not exist.
@@ -130,17 +130,14 @@ impl Host {
             create_folder(&layout.folder.join(mount.source), 0o755)?;
         }
 
-        nft(&table_script(layout, record.was_forwarding)).await?;
+        nft(&table_script(layout)).await?;
         add_link_and_routes(layout).await?;
         if record.has_forward_rules {
             for rule in forward_rules() {
                 run(&format!("iptables --wait --insert {rule}")).await?;
             }
         }
-
-        // Enable forwarding last. By now our nftables table is in place, and blocks the forwarding of unrelated
-        // packets.
-        fs::write(FORWARDING, "1").context(FORWARDING)
+        Ok(())
     }
 
     /// Undoes the recorded changes, once the node's programs have ended. Returns whether there were any.
@@ -169,8 +166,7 @@ impl Record {
             }
         }
 
-        let was_forwarding = fs::read_to_string(FORWARDING).context(FORWARDING)?.trim() != "0";
-        Ok(Self { was_forwarding, has_forward_rules: drops_forwarded_packets().await, made_folders })
+        Ok(Self { has_forward_rules: drops_forwarded_packets().await, made_folders })
     }
 }
 
@@ -196,20 +192,17 @@ async fn add_link_and_routes(layout: &Layout) -> Result<()> {
 
 /// The script that adds the node's own table to nftables. The module `network` fills its chains `host-ports` and
 /// `hairpins`. A hairpin is a connection from a pod to its own host port.
-fn table_script(layout: &Layout, was_forwarding: bool) -> String {
-    let mut forward = Vec::new();
-    if !was_forwarding {
-        // The machine did not forward packets before, so forward only the traffic of pods.
-        forward.push(format!("ip saddr != {POD_NETWORK} ip daddr != {POD_NETWORK} ct status ! dnat drop"));
-    }
-    if layout.address == LOCAL_ADDRESS {
-        // The node has no external address, so other machines may reach pods only through the machine's own ports.
+fn table_script(layout: &Layout) -> String {
+    // If the node has no external address, other machines may reach pods only through the machine's own ports.
+    let forward = if layout.address == LOCAL_ADDRESS {
         let networks = format!("{{ {POD_NETWORK}, {} }}", layout.services);
-        forward.push(format!("iifname != \"veth*\" ct state new ct original ip daddr {networks} drop"));
-    }
+        format!("iifname != \"veth*\" ct state new ct original ip daddr {networks} drop")
+    } else {
+        String::new()
+    };
 
     format!(
-        r#"table {} {{
+        r#"table {OWN_TABLE} {{
   chain host-ports {{ }}
   chain hairpins {{ }}
   chain input {{
@@ -218,7 +211,7 @@ fn table_script(layout: &Layout, was_forwarding: bool) -> String {
   }}
   chain forward {{
     type filter hook forward priority 0
-    {}
+    {forward}
   }}
   chain prerouting {{
     type nat hook prerouting priority -90
@@ -234,9 +227,7 @@ fn table_script(layout: &Layout, was_forwarding: bool) -> String {
     ct status dnat jump hairpins
   }}
 }}
-"#,
-        OWN_TABLE,
-        forward.join("\n    "),
+"#
     )
 }
 
@@ -254,11 +245,6 @@ fn forward_rules() -> [String; 2] {
 }
 
 async fn undo_filters(record: &Record) -> Result<()> {
-    // Disable forwarding before deleting our table. Otherwise the machine would briefly forward any packet.
-    if !record.was_forwarding {
-        fs::write(FORWARDING, "0").context(FORWARDING)?;
-    }
-
     // Deleting a missing table is an error, so add each table first, which does nothing if it exists.
     nft(&TABLES.map(|table| format!("add table {table}\ndelete table {table}\n")).concat()).await?;
 

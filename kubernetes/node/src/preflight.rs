@@ -1,7 +1,7 @@
 //! Finds every problem that prevents this machine from being a node, with advice on how to fix it. The checks do not
 //! modify the machine.
 
-use super::host::{self, CGROUPS, FORWARDING};
+use super::host::{self, CGROUPS};
 use super::init::UNSHARE;
 use super::layout::{
     CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Network, POD_NETWORK, PROXY_HEALTH_PORT, PROXY_METRICS_PORT,
@@ -40,6 +40,8 @@ const OLDEST_VERSIONS: [(&str, (u32, u32)); 4] =
 const INSTALL_KUBERNETES: &str = "micromamba create --yes --prefix ~/kubernetes -c conda-forge kubernetes-node=1.34.3 \
                           && sudo install ~/kubernetes/bin/kubelet ~/kubernetes/bin/kube-proxy /usr/local/bin";
 
+const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+
 /// The required Linux capabilities, each with its bit number.
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
 const CGROUP_CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
@@ -72,7 +74,7 @@ impl Problems {
         Ok(())
     }
 
-    /// Checks programs, privileges and cgroups.
+    /// Checks programs, privileges, cgroups and forwarding.
     pub(super) async fn check_machine(&mut self) {
         self.note(check_debian_programs());
         self.note(check_kubernetes_programs());
@@ -84,6 +86,7 @@ impl Problems {
 
         let is_privileged = self.note(check_privileges().await).is_some();
         self.note(check_cgroups(is_privileged));
+        self.note(check_forwarding());
     }
 
     /// Checks that no other software uses the tables, links, networks and ports that the node needs. The check of the
@@ -195,6 +198,16 @@ fn parse_version(word: &str) -> Option<(u32, u32)> {
     Some((major, minor))
 }
 
+fn check_forwarding() -> Result<()> {
+    let setting = fs::read_to_string(FORWARDING).context(FORWARDING)?;
+    ensure!(
+        setting.trim() != "0",
+        "pods need IP forwarding, which is off: run `sudo sysctl -w net.ipv4.ip_forward=1`. The machine then routes \
+         any packet that its firewall allows"
+    );
+    Ok(())
+}
+
 async fn check_privileges() -> Result<()> {
     ensure!(is_root(), "containers need root: run this command with sudo");
 
@@ -202,7 +215,8 @@ async fn check_privileges() -> Result<()> {
     for (name, bit) in CAPABILITIES {
         ensure!(has_capability(bit)?, "this process lacks {name}: {advice}");
     }
-    ensure!(access(FORWARDING, Access::WRITE_OK).is_ok(), "{FORWARDING} cannot be written: {advice}");
+    // The network plugins and kube-proxy write settings in this folder, too.
+    ensure!(access(FORWARDING, Access::WRITE_OK).is_ok(), "/proc/sys/net is read-only: {advice}");
     ensure!(fs::File::open("/dev/kmsg").is_ok(), "the kubelet cannot read /dev/kmsg: {advice}");
     if find("unshare").is_some() {
         run(&format!("{UNSHARE} unshare --version")).await.context(advice)?;

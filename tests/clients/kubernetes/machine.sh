@@ -40,7 +40,7 @@ END
 done
 hostname "$name"
 ip link set lo up
-echo 0 >/proc/sys/net/ipv4/ip_forward
+echo 1 >/proc/sys/net/ipv4/ip_forward
 echo up
 cat <&0 &
 wait $!

@@ -38,7 +38,7 @@ def test_all_that_is_missing_is_in_one_list_and_nothing_is_written(tmp_path, com
     ]:
         assert re.search(text, done.stderr), (text, done.stderr)
     assert ("no credentials yet" in done.stderr) == (command == "node")
-    assert ("net.ipv4.ip_forward = 1" in done.stdout) == ("--dry-run" in command)
+    assert ("changes this machine as follows" in done.stdout) == ("--dry-run" in command)
     assert sorted(os.listdir(tmp_path)) == ["busybox", "kubelet"]
 
 
@@ -81,12 +81,13 @@ def test_what_another_program_uses_is_refused_and_left_alone(tmp_path):
         one.run("""set -e; ip link add mechi1 up type veth; ip address add 10.0.3.4/24 dev mechi1
             ip route add unreachable 10.244.7.0/24; nft add table ip kube-proxy; mkdir -p full/file
             mkdir "$(ls -d /sys/fs/cgroup/pids /sys/fs/cgroup 2>/dev/null | tail -1)/kubepods"
-            busybox httpd -p 10250""")
+            busybox httpd -p 10250; echo 0 >/proc/sys/net/ipv4/ip_forward""")
         before = one.state()
         code, output = one.attempt("mechi-control up --real-node --node-dir full")
         for text in ["link mechi1", "uses 10.0.3.", "uses 10.244.7.0/24", "ip kube-proxy", "another kubelet"]:
             assert text in output, output
         assert code == 1 and "10.244.0.1:10250/tcp" in output and "not a node's folder" in output, output
+        assert "sysctl -w net.ipv4.ip_forward=1" in output, output
         assert one.run("mechi-control node undo") == "nothing to undo\n"
         assert one.state() == before
 
