@@ -125,6 +125,9 @@ pub struct Options {
     pub has_controllers: bool,
     /// Whether a new pod needs its ServiceAccount, and gets a volume with its token. With controllers it always does.
     pub admits_service_accounts: bool,
+    /// Whether to store, with a warning, the objects that this server does not enforce, such as a ResourceQuota. By
+    /// default they are refused.
+    pub accepts_unenforced: bool,
     /// Whether other processes share the store, or later ones will. If so, tests cannot advance the server's clock.
     pub is_durable: bool,
     /// How long a connection may stay without a request before it is closed.
@@ -145,6 +148,7 @@ impl Default for Options {
             service_network: SERVICE_NETWORK.to_owned(),
             has_controllers: false,
             admits_service_accounts: false,
+            accepts_unenforced: false,
             is_durable: false,
             idle_timeout: IDLE_MAX,
             nodes: None,
@@ -161,6 +165,7 @@ pub struct ApiServer {
     // These fields come from the `Options`.
     has_controllers: bool,
     admits_service_accounts: bool,
+    accepts_unenforced: bool,
     is_durable: bool,
     idle_timeout: Duration,
     service_addresses: kinds::services::Addresses,
@@ -269,6 +274,7 @@ impl ApiServer {
             kv,
             has_controllers: options.has_controllers,
             admits_service_accounts: options.admits_service_accounts || options.has_controllers,
+            accepts_unenforced: options.accepts_unenforced,
             is_durable: options.is_durable,
             idle_timeout: options.idle_timeout,
             service_addresses,

@@ -50,12 +50,10 @@ async fn a_duplicate_field_is_refused_warned_of_or_ignored_as_the_client_asks() 
 
 #[tokio::test]
 async fn a_kind_that_is_not_enforced_is_stored_with_a_warning() {
-    let (plane, envtest) = (Client::with_controllers().await, Client::start().await);
+    let (plane, envtest) = (Client::accepting_unenforced().await, Client::start().await);
     let target =
         json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}, "maxReplicas": 2});
     for (version, plural, spec, expected) in [
-        ("api/v1", "resourcequotas", json!({}), [1, 1]),
-        ("api/v1", "limitranges", json!({}), [1, 1]),
         ("apis/networking.k8s.io/v1", "networkpolicies", json!({}), [1, 0]),
         ("apis/autoscaling/v2", "horizontalpodautoscalers", target, [1, 0]),
         ("apis/policy/v1", "poddisruptionbudgets", json!({}), [0, 0]),

@@ -37,6 +37,14 @@ impl Client {
         Self::start_on(Local::new(1), options).await
     }
 
+    /// The administrator of a new server that expects controllers, and stores the objects that it does not enforce.
+    pub(crate) async fn accepting_unenforced() -> Self {
+        let mut options = Options::default();
+        options.has_controllers = true;
+        options.accepts_unenforced = true;
+        Self::start_on(Local::new(1), options).await
+    }
+
     pub(crate) async fn start_on(kv: Local, options: Options) -> Self {
         let api = ApiServer::start(kv.clone(), options).await.unwrap();
         Self { token: api.administrator_token("admin"), api, kv, headers: Vec::new() }

@@ -7,6 +7,8 @@ mod events;
 mod pods;
 mod security;
 mod eviction;
+mod claims;
+pub(crate) mod unenforced;
 pub(crate) mod nodes;
 pub(crate) mod services;
 pub(crate) mod endpoints;
@@ -22,38 +24,13 @@ use mechi_model::rules::resources::Resource;
 use mechi_model::rules::status::Result;
 use serde_json::Value;
 
-/// The kinds that kube-apiserver enforces, and this server does not.
-const INERT: [&str; 10] = [
-    "FlowSchema",
-    "IPAddress",
-    "LimitRange",
-    "MutatingAdmissionPolicy",
-    "MutatingAdmissionPolicyBinding",
-    "PriorityLevelConfiguration",
-    "ResourceQuota",
-    "ServiceCIDR",
-    "ValidatingAdmissionPolicy",
-    "ValidatingAdmissionPolicyBinding",
-];
-
-/// The kinds whose controller we do not implement. They get a warning only if our controllers run, since otherwise
-/// clients do not expect any object to be acted on.
-const WITHOUT_CONTROLLER: [&str; 7] = [
-    "DeviceTaintRule",
-    "HorizontalPodAutoscaler",
-    "NetworkPolicy",
-    "ReplicationController",
-    "ResourceClaim",
-    "ResourceClaimTemplate",
-    "StorageVersionMigration",
-];
-
 impl ApiServer {
     /// Runs the checks and fills in the fields that depend on other objects. Returns the guards and extra writes that
     /// must be committed together with the object.
     pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
         let old_or_null = old.unwrap_or(&Value::Null);
         self.restrict_node(call, new, old_or_null).await?;
+        self.refuse_unenforced(call, new, old)?;
         self.warn_of_pod_security(call, new, old).await?;
 
         match call.resource.builtin_kind() {
@@ -69,17 +46,10 @@ impl ApiServer {
             }
             "CertificateSigningRequest" => self.prepare_signing_request(call, new, old).await?,
             "CustomResourceDefinition" => self.establish(call, new).await?,
-            kind if call.subresource.is_empty() && self.is_inert(kind) => {
-                call.warn(format!("mechi-control stores this {kind}, and does not enforce it"));
-            }
+            "PersistentVolumeClaim" => self.admit_resize(call, new, old_or_null).await?,
             _ => {}
         }
         Ok(Txn::new())
-    }
-
-    /// Whether the objects of a kind lack the effect that they would have in Kubernetes.
-    fn is_inert(&self, kind: &str) -> bool {
-        INERT.contains(&kind) || (self.has_controllers && WITHOUT_CONTROLLER.contains(&kind))
     }
 
     /// Runs the validation that `mechi_model::rules` does not cover, such as that of custom resources and CRDs. Also

@@ -6,6 +6,7 @@
 use super::{ReviewType, Simulated};
 use crate::call::Call;
 use crate::custom::rules;
+use crate::kinds::unenforced::ADVICE;
 use crate::kubelet::{is_for_kubelet, is_proxied};
 use crate::limits::WEBHOOK_SECONDS_MAX;
 use crate::patch::Patch;
@@ -83,6 +84,9 @@ impl ApiServer {
         let response = match self.call_webhook(&hook["clientConfig"], timeout, ADMISSION_REVIEW, &request).await {
             Ok(response) => response,
             Err(why) if why.is::<Simulated>() => {
+                if !self.accepts_unenforced {
+                    apply_failure_policy(hook, &format!("{why}; to skip the webhook, {ADVICE}"))?;
+                }
                 call.warn(format!("webhook {} is skipped: {why}", hook["name"]));
                 return Ok(());
             }
@@ -213,20 +217,30 @@ fn has_subresource_kind(call: &Call) -> bool {
 
 /// Whether a rule of a webhook applies to a call, in this version of its resource.
 fn covers(rule: &Value, call: &Call, operation: &str, version: &str) -> bool {
-    let stands_for = |pattern: &str, value: &str| pattern == "*" || pattern == value;
-    let lists = |field: &str, value: &str| rule.items(field).iter().any(|listed| listed == "*" || listed == value);
-
-    let lists_resource = rule.items("resources").iter().filter_map(Value::as_str).any(|listed| {
-        let (resource, subresource) = listed.split_once('/').unwrap_or((listed, ""));
-        stands_for(resource, &call.resource.plural) && stands_for(subresource, &call.subresource)
-    });
     let scope = if call.resource.is_namespaced { "Namespaced" } else { "Cluster" };
 
-    lists("operations", operation)
-        && lists("apiGroups", &call.resource.group)
-        && lists("apiVersions", version)
-        && lists_resource
+    lists(rule, "operations", operation)
+        && lists(rule, "apiGroups", &call.resource.group)
+        && lists(rule, "apiVersions", version)
+        && lists_resource(rule, &call.resource, &call.subresource)
         && stands_for(rule.text("scope"), scope)
+}
+
+/// Whether a list in a rule has a value, or a wildcard.
+pub(crate) fn lists(rule: &Value, field: &str, value: &str) -> bool {
+    rule.items(field).iter().any(|listed| listed == "*" || listed == value)
+}
+
+/// Whether a rule lists a resource's subresource, which is empty for the resource itself.
+pub(crate) fn lists_resource(rule: &Value, resource: &Resource, subresource: &str) -> bool {
+    rule.items("resources").iter().filter_map(Value::as_str).any(|listed| {
+        let (listed_plural, listed_subresource) = listed.split_once('/').unwrap_or((listed, ""));
+        stands_for(listed_plural, &resource.plural) && stands_for(listed_subresource, subresource)
+    })
+}
+
+fn stands_for(pattern: &str, value: &str) -> bool {
+    pattern == "*" || pattern == value
 }
 
 /// Fails the write because a webhook has failed, unless the webhook's policy is to ignore that.

@@ -146,7 +146,7 @@ async fn a_table_shows_the_targets_of_an_autoscaler_in_both_versions() {
 
 #[tokio::test]
 async fn a_table_shows_the_settings_of_less_common_kinds() {
-    let admin = Client::start().await;
+    let admin = Client::accepting_unenforced().await;
     let selector = json!({"podSelector": {"matchLabels": {"a": "b"}}});
     let owner = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "d", "uid": "u", "controller": true});
     let revision = json!({"metadata": {"ownerReferences": [owner]}, "revision": 3, "data": {"a": 1}});

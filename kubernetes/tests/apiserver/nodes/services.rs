@@ -49,7 +49,7 @@ async fn register(admin: &Client) {
 
 #[tokio::test]
 async fn a_webhook_is_called_at_a_ready_endpoint_that_has_the_services_name() {
-    let admin = Client::with_controllers().await;
+    let admin = Client::accepting_unenforced().await;
     let (right, wrong) =
         (Mock::start(&admin, "hook.default.svc", denies).await, Mock::start(&admin, "127.0.0.1", denies).await);
     register(&admin).await;
@@ -77,7 +77,7 @@ async fn a_webhook_is_called_at_a_ready_endpoint_that_has_the_services_name() {
 
 #[tokio::test]
 async fn a_webhook_is_skipped_with_a_warning_only_if_all_its_pods_are_simulated() {
-    let admin = Client::with_controllers().await;
+    let admin = Client::accepting_unenforced().await;
     let mock = Mock::start(&admin, "hook.default.svc", denies).await;
     let of_hook = |name, node| with(pod(name, node), json!({"metadata": {"labels": {"app": "hook"}}}));
     register(&admin).await;
@@ -91,6 +91,8 @@ async fn a_webhook_is_skipped_with_a_warning_only_if_all_its_pods_are_simulated(
     let response = admin.api.handle(request.body(named("a").to_string().into()).unwrap()).await;
     let warning = response.headers()["warning"].to_str().unwrap();
     assert!(response.status() == 201 && warning.contains("is skipped") && warning.contains("simulated"), "{warning}");
+    let strict = Client::start_on(admin.kv.clone(), Default::default()).await;
+    assert_refused(strict.post(MAPS, named("b")).await, 500, "--accept-unenforced");
     // The waiting pod could now run.
     admin.create(NODES, real_node("n", 1)).await;
     assert_refused(admin.post(MAPS, named("b")).await, 500, "no endpoints available");

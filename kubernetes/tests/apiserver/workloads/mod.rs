@@ -4,6 +4,7 @@
 mod budgets;
 mod deployments;
 mod extremes;
+mod restrictions;
 
 use crate::fixture::{Client, PODS, SERVICES};
 use mechi_controller::cache::{Cache, ReflectorCache as _};
@@ -321,6 +322,21 @@ async fn a_stateful_set_starts_in_order_rolls_down_to_its_partition_and_keeps_it
     plane.change(SETS, json!({"replicas": 2})).await;
     plane.change(SETS, json!({"replicas": 1, "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}})).await;
     assert_eq!(plane.column(CLAIMS, NAME).await, "d-x-0 d-x-2");
+}
+
+#[tokio::test]
+async fn a_parallel_stateful_set_rolls_although_its_lowest_pod_is_not_ready() {
+    let mut plane = Plane::start().await;
+    plane.create(SETS, set(json!({"replicas": 3, "podManagementPolicy": "Parallel"}))).await;
+    plane.start_pods().await;
+    let not_ready = json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}});
+    plane.patch(&format!("{PODS}/x-0/status"), not_ready).await;
+
+    plane.change(SETS, json!({"template": template("2")})).await;
+    for images in ["2 1 1", "2 1 2", "2 2 2"] {
+        assert_eq!(plane.column(PODS, IMAGE).await, images);
+        plane.start_pods().await;
+    }
 }
 
 #[tokio::test]
