@@ -70,7 +70,7 @@ pub(crate) enum Command {
         #[arg(long)]
         follow: bool,
     },
-    /// Starts a store, two replicas and simulated nodes on this machine, and shows a Deployment becoming available
+    /// Starts a store, a control plane and simulated nodes on this machine, and shows a Deployment becoming available
     Demo(demo::Demo),
     /// Moves the objects of an older version to this version's keys; running pods are not touched
     Migrate(migrate::Migrate),

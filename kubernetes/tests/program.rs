@@ -63,17 +63,19 @@ fn an_audit_and_a_migration_fail_without_a_store() {
 
 #[test]
 fn a_demo_without_a_store_fails_with_a_reason_and_removes_its_files() {
+    // The program `mechi` is neither beside this link nor in PATH.
+    let alone = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let program = alone.path().join("mechi-control");
+    std::fs::hard_link(env!("CARGO_BIN_EXE_mechi-control"), &program).expect("a link");
+
     let folder = tempfile::tempdir().expect("a folder");
-    for (server, expected) in
-        [("/nonexistent/etcd", "start /nonexistent/etcd"), ("/bin/false", "store ended with exit status: 1")]
-    {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_mechi-control"));
-        command.args(["demo", "--server", server]).env("TMPDIR", folder.path()).stdin(Stdio::null());
-        let output = command.output().expect("the program starts");
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{stderr}");
-        assert!(stderr.contains(expected), "{stderr}");
-        let left: Vec<_> = std::fs::read_dir(folder.path()).expect("a folder").collect();
-        assert!(left.is_empty(), "{left:?} is left behind");
-    }
+    let mut command = Command::new(program);
+    command.arg("demo").env("PATH", alone.path()).env("TMPDIR", folder.path()).stdin(Stdio::null());
+    let output = command.output().expect("the program starts");
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("the program mechi is neither beside this one nor in PATH"), "{stderr}");
+    let left: Vec<_> = std::fs::read_dir(folder.path()).expect("a folder").collect();
+    assert!(left.is_empty(), "{left:?} is left behind");
 }

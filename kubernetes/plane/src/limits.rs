@@ -85,9 +85,6 @@ pub(crate) const SHOWN_BYTES_MAX: usize = 4 << 10;
 /// How long a process that this program started may take to stop.
 pub(crate) const STOP_MAX: Duration = Duration::from_secs(10);
 
-/// How long the demonstration's store may take to start.
-pub(crate) const STORE_START_MAX: Duration = Duration::from_secs(60);
-
 /// Nodes that wait to be killed; further orders are dropped and logged.
 pub(crate) const KILLS_MAX: usize = 1_000;
 

@@ -15,6 +15,7 @@ from conftest import ORACLES, PROGRAMS, WAIT_SECONDS, Process
 
 CONTROL = PROGRAMS / "mechi-control"
 ENVIRONMENT = os.environ | {"PATH": f"{PROGRAMS}:{ORACLES}/kubectl-1.37:{os.environ['PATH']}", "TZ": "UTC"}
+UNENFORCED = "--accept-unenforced"
 AT_ONCE = "start=0ms,ready=0ms,stop=0ms"
 
 

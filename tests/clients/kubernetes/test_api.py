@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from operators import MAPS, SECRETS, Object
-from plane import Plane, up
+from plane import UNENFORCED, Plane, up
 
 from conftest import PROGRAMS, eventually
 
@@ -23,7 +23,7 @@ THINGS, OLD_THINGS = (f"/apis/test.example/{version}/namespaces/default/things" 
 
 @pytest.fixture
 def plane(tmp_path: Path) -> Iterator[Plane]:
-    with up(tmp_path, "--nodes=2", "--cpu=4") as running:
+    with up(tmp_path, "--nodes=2", "--cpu=4", UNENFORCED) as running:
         yield running
 
 

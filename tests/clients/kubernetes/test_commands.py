@@ -1,4 +1,4 @@
-"""`mechi-control test` without faults, the stand-in for envtest, and the tutorial."""
+"""`mechi-control test` without faults, the stand-in for envtest, the tutorial, and the demo."""
 
 import json
 import re
@@ -19,6 +19,22 @@ def test_parallel_runs_are_separate_return_the_exit_code_and_leave_nothing(tmp_p
         runs = list(pool.map(lambda _: control(tmp_path, "test", "--", "sh", "-c", script), range(3)))
     assert [(run.returncode, run.stdout) for run in runs] == [(7, "namespace/only-once created\n")] * 3
     assert "violations: 0" in runs[0].stderr and not list(tmp_path.iterdir())
+
+
+def test_a_quota_is_refused_unless_the_test_accepts_it(tmp_path: Path) -> None:
+    create = ["--", "kubectl", "create", "quota", "small", "--hard=pods=1"]
+    refused, accepted = control(tmp_path, "test", *create), control(tmp_path, "test", "--accept-unenforced", *create)
+    assert refused.returncode == 1 and re.search('"small" is forbidden: .*--accept-unenforced', refused.stderr)
+    assert accepted.returncode == 0 and "does not enforce it" in accepted.stderr, accepted.stderr
+
+    suite = control(tmp_path, "test", "--envtest", "--accept-unenforced", "--", "printenv", "MECHI_ACCEPT_UNENFORCED")
+    assert suite.stdout == "true\n", suite.stderr
+
+
+def test_the_demo_makes_its_pods_available_and_leaves_nothing(tmp_path: Path) -> None:
+    done = control(tmp_path, "demo", "--nodes=3", "--pods=10")
+    assert done.returncode == 0 and "10 pods available" in done.stdout, done.stdout + done.stderr
+    assert not list(tmp_path.iterdir())
 
 
 def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_controller(tmp_path: Path) -> None:
@@ -49,7 +65,14 @@ def test_under_the_name_kube_apiserver_it_takes_envtests_flags_and_runs_no_contr
             created = requests.post(f"{url}/default/pods", json=pod, cert=client, **options).json()
             assert "volumes" not in created["spec"]
             assert requests.get(f"{url}/a", cert=client, **options).json()["status"]["phase"] == "Terminating"
-    assert server.returncode == 0
+            quota = {"url": f"{url}/default/resourcequotas", "json": {"metadata": {"name": "a"}}, "cert": client}
+            assert "MECHI_ACCEPT_UNENFORCED=true" in requests.post(**quota, **options).json()["message"]
+        assert server.returncode == 0
+
+        accepting = ["env", "MECHI_ACCEPT_UNENFORCED=true", assets / "kube-apiserver", *flags.split()]
+        with Process(accepting, tmp_path / "accepting.log", signal.SIGTERM, cwd=tmp_path) as server:
+            server.says("serves the API")
+            assert requests.post(**quota, **options).status_code == 201
 
 
 def test_the_tutorials_commands_print_what_it_says(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from plane import AT_ONCE, ENVIRONMENT, up
+from plane import AT_ONCE, ENVIRONMENT, UNENFORCED, up
 
 from conftest import ORACLES, TOP, WAIT_SECONDS
 
@@ -42,7 +42,8 @@ def left_out(names: list[str]) -> dict[str, set[str]]:
 def failure(home: Path, name: str, seconds: int = 5 * WAIT_SECONDS) -> str:
     """The end of a test's output; empty if it passes."""
     home.mkdir()
-    with up(home, "--nodes=3", script=AT_ONCE + (",succeed=never" if SLEEPING.search(name) else "")) as plane:
+    script = AT_ONCE + (",succeed=never" if SLEEPING.search(name) else "")
+    with up(home, "--nodes=3", UNENFORCED, script=script) as plane:
         focus = re.sub(r"[][().*+?|^$\\{}]", r"\\\g<0>", name)
         flags = [f"-kubeconfig={plane.kubeconfig}", "-num-nodes=3", "-dump-logs-on-failure=false", "-ginkgo.no-color"]
         flags += [f"-ginkgo.focus={focus}$", f"-ginkgo.timeout={seconds}s", "-ginkgo.silence-skips"]

@@ -1,6 +1,7 @@
 """`up` on a real store: restarts, released data, and several processes. `jepsen control` injects the faults."""
 
 import json
+import re
 import signal
 import subprocess
 from base64 import b64decode
@@ -103,6 +104,37 @@ def test_a_data_dir_keeps_objects_pods_and_kubeconfig_over_a_stop_and_a_kill(tmp
     (data / "store").rename(tmp_path / "moved")
     assert "store is missing" in refusal(f"--data-dir={data}")
     assert "is not empty, and not the --data-dir" in refusal(f"--data-dir={tmp_path}")
+
+
+def test_a_data_dir_keeps_its_number_of_simulated_nodes(tmp_path: Path) -> None:
+    listen = f"--listen=127.0.0.1:{reserve_port()}"
+    for flags, expected in [(["--nodes=0"], 0), ([], 0), (["--nodes=1"], 1), ([], 1)]:
+        with start_up(tmp_path / "log", "--data-dir=data", listen, *flags) as up:
+            assert len(Kubectl(tmp_path, up.first_line()).get("nodes")["items"]) == expected, flags
+
+
+def test_beside_a_real_node_only_the_job_that_asks_for_it_is_simulated(tmp_path: Path) -> None:
+    def job(name: str, *tolerations: dict[str, str]) -> str:
+        pod = {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}], "tolerations": tolerations}
+        spec = {"template": {"spec": pod}}
+        return json.dumps({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": spec})
+
+    # No kubelet runs behind this node, and it has no room for a pod.
+    status = {"nodeInfo": {"kubeletVersion": "v1.34.3"}}
+    node = json.dumps({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "real"}, "status": status})
+    jobs = job("plain") + job("tolerant", {"operator": "Exists"})
+    jobs += job("asks", {"key": "mechi.dev/simulated", "operator": "Exists"})
+    with start_up(tmp_path / "log", "--data-dir=data", *QUICK) as up:
+        kubectl = Kubectl(tmp_path, up.first_line())
+        kubectl("create", "-f-", text=node + jobs)
+        kubectl("wait", "job/asks", "--for=condition=Complete", f"--timeout={WAIT_SECONDS}s")
+
+        def failing() -> str:
+            return subprocess.run([CONTROL, "failing"], env=kubectl.variables, capture_output=True, text=True).stdout
+
+        eventually("the tolerant pod is rejected", lambda: re.search("pod/tolerant-.*NotSimulated", failing()))
+        succeeded = [one["metadata"]["name"] for one in kubectl.get("jobs")["items"] if one["status"].get("succeeded")]
+        assert succeeded == ["asks"]
 
 
 def test_a_backup_is_restored_into_a_new_data_dir_and_a_lost_member_is_never_replaced_by_an_empty_one(tmp_path):

@@ -8,7 +8,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from plane import Plane, up
+from plane import UNENFORCED, Plane, up
 
 from conftest import ORACLES, eventually
 
@@ -40,7 +40,7 @@ def test_the_chart_of_helm_create_goes_through_its_life(tmp_path: Path) -> None:
 
 def test_helm_waits_for_every_kind_of_workload_and_reports_a_failed_hook(tmp_path: Path) -> None:
     images = "kubectl get pods -o jsonpath='{.items[?(@.status.phase==\"Running\")].spec.containers[0].image}'"
-    with up(tmp_path) as plane:
+    with up(tmp_path, UNENFORCED) as plane:
         for step, image in [(f"install x {CHART}", 1), (f"upgrade x {CHART} --set version=2", 2), ("rollback x 1", 1)]:
             output(plane, f"helm {step} --wait --timeout 50s")
             eventually(step, lambda image=image: output(plane, images).split() == [f"shop:{image}"] * 7)
@@ -67,5 +67,5 @@ if OTHERS:
     def test_another_chart_goes_through_its_life(tmp_path: Path, chart: Path) -> None:
         # An annotation makes the upgrade replace the pods; a file upgrade.yaml in the chart says where it belongs.
         own = chart / "upgrade.yaml"
-        with up(tmp_path, "--cpu=16", "--memory=64Gi") as plane:
+        with up(tmp_path, "--cpu=16", "--memory=64Gi", UNENFORCED) as plane:
             life(plane, chart, f"--values {own}" if own.exists() else "--set-string podAnnotations.changed=yes")

@@ -7,7 +7,7 @@ Times, ages and generated values are masked. A command with `>` only prepares or
 import re
 from pathlib import Path
 
-from plane import up
+from plane import UNENFORCED, up
 
 FOLDER = Path(__file__).with_name("kubectl")
 MASKS = {
@@ -30,7 +30,7 @@ def masked(output: str) -> str:
 def test_kubectl_prints_what_it_prints_against_kubernetes(tmp_path: Path) -> None:
     steps = re.findall(r"^([$>]) (.*)\n((?:[^$>].*\n|\n)*)", (FOLDER / "script.txt").read_text(), re.MULTILINE)
     assert sum(mark == "$" for mark, _, _ in steps) >= 80
-    with up(tmp_path) as plane:
+    with up(tmp_path, UNENFORCED) as plane:
         for mark, command, expected in steps:
             done = plane.run(command, FOLDER)
             if mark == "$":

@@ -16,7 +16,7 @@ from textwrap import dedent
 
 import pytest
 from final_objects import final_objects
-from plane import ENVIRONMENT, up
+from plane import ENVIRONMENT, UNENFORCED, up
 from real import control_plane, needs_kubernetes
 from stand_ins import CLASSES, Client, standing_in
 from test_helm import CHART, HELM
@@ -89,7 +89,10 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
 
     # The stand-ins send no heartbeats, and attach no volumes.
     controllers = "*,-nodelifecycle,-attachdetach"
-    with up(own, "--nodes=5") as plane, control_plane(real, "--unsafe-no-fsync", controllers=controllers) as cluster:
+    with (
+        up(own, "--nodes=5", UNENFORCED) as plane,
+        control_plane(real, "--unsafe-no-fsync", controllers=controllers) as cluster,
+    ):
         mechi = Client(plane.api.server, str(plane.api.authority), token=plane.api.token)
         certificate = (f"{real}/apiserver.crt", f"{real}/apiserver.key")
         kubernetes = Client(f"https://127.0.0.1:{cluster.port}", f"{real}/ca.crt", cert=certificate)

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub(super) struct Durable {
+pub(crate) struct Durable {
     pub(super) api: Arc<ApiServer>,
     /// The replicas of the roles, and the compactor. They run until `stop` is set.
     roles: JoinSet<()>,
@@ -35,7 +35,7 @@ pub(super) struct Durable {
 
 impl Durable {
     /// Starts the API server, which does not listen yet, and the roles. An interval of zero disables compaction.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         store: &Store,
         nodes: &Arc<Nodes>,
         election: Election,
@@ -45,6 +45,7 @@ impl Durable {
         let kv = store.open()?;
         let mut options = Options::default();
         options.has_controllers = true;
+        options.accepts_unenforced = nodes.accept_unenforced;
         options.is_durable = true;
         if let Some(network) = service_network(&kv, given_network).await? {
             options.service_network = network.to_string();
@@ -57,7 +58,7 @@ impl Durable {
         let identity = crate::identity_of_process();
         spawn_roles(&mut roles, &kv, &nodes.selection, election, &metrics, &stop);
 
-        if nodes.count > 0 {
+        if nodes.count() > 0 {
             let role = SimulatedNodes { kv: kv.clone(), nodes: nodes.clone(), metrics: metrics.clone(), running: None };
             let new_role = move || role.clone();
             roles.spawn(replica::run(kv.clone(), new_role, identity.clone(), election, metrics, stop.clone()));
@@ -77,7 +78,7 @@ impl Durable {
     }
 
     /// Waits until a role has ended by itself, or the store has lost the credentials. Returns the reason.
-    pub(super) async fn failed(&mut self) -> String {
+    pub(crate) async fn failed(&mut self) -> String {
         let store_lost = async {
             while !self.api.has_lost_its_store().await {
                 sleep(DURABLE_STORE_POLL).await;
@@ -93,7 +94,7 @@ impl Durable {
     }
 
     /// Lets the leaders resign, so that other processes, or the next start, take over at once.
-    pub(super) async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.stop.send_replace(true);
 
         // A leader that cannot revoke its lease in time leaves it to expire.

@@ -9,7 +9,7 @@
 
 use crate::panics;
 use crate::store::Store;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use mechi_apiserver::faults::{ExemptWrites, Faults, Injected, Plan, Program, Step};
 use mechi_apiserver::{ApiServer, Credentials, Options, SERVICE_NETWORK};
 use mechi_node::files::{find_program, replace};
@@ -24,6 +24,9 @@ pub const NAME: &str = "kube-apiserver";
 
 /// The variable with the folder that holds [`PLAN`], and gets a [`Record`] from each server.
 const EXCHANGE: &str = "MECHI_ENVTEST_FAULTS";
+
+/// The variable that stands for `--accept-unenforced`, since the suite chooses the server's flags.
+pub(crate) const ACCEPT_UNENFORCED: &str = "MECHI_ACCEPT_UNENFORCED";
 
 const PLAN: &str = "plan";
 
@@ -90,6 +93,7 @@ impl KubeApiserver {
         let mut options = Options::default();
         options.service_network = self.service_cluster_ip_range;
         options.admits_service_accounts = !self.disable_admission_plugins.iter().any(|name| name == "ServiceAccount");
+        options.accepts_unenforced = accepts_unenforced()?;
         let exchange = std::env::var_os(EXCHANGE).map(PathBuf::from);
         if let Some(folder) = &exchange {
             let path = folder.join(PLAN);
@@ -117,6 +121,14 @@ impl KubeApiserver {
             is_incomplete: false,
         };
         replace(&own_file(&folder, RECORD), &serde_json::to_string(&record)?)
+    }
+}
+
+fn accepts_unenforced() -> Result<bool> {
+    match &*std::env::var_os(ACCEPT_UNENFORCED).unwrap_or_default().to_string_lossy() {
+        "true" => Ok(true),
+        "false" | "" => Ok(false),
+        other => bail!("{ACCEPT_UNENFORCED} is {other:?}, and must be true or false"),
     }
 }
 

@@ -4,6 +4,7 @@
 //! an existing file or folder is only changed if its content shows that a control plane wrote it.
 
 use super::members::STORE_MARKER;
+use crate::limits::NODES_MAX;
 use anyhow::{Context as _, Result, bail, ensure};
 use mechi_kubernetes::yaml;
 use mechi_model::json::Json;
@@ -21,6 +22,9 @@ const LOCK: &str = "mechi-control.lock";
 
 /// Holds the API's address. It is written once the store serves, so it also proves that the folder had a store.
 const ADDRESS: &str = "address";
+
+/// Holds the number of simulated nodes.
+const NODE_COUNT: &str = "nodes";
 
 /// Writes a file that only its owner can read. Fails if the file exists, since it may be the user's own kubeconfig.
 pub(crate) fn write_new(path: &Path, text: &str) -> Result<()> {
@@ -116,17 +120,32 @@ impl DataDir {
 
     /// Returns the API's address at the last start.
     pub(super) fn address(&self) -> Result<Option<SocketAddr>> {
-        let path = self.path.join(ADDRESS);
-        let context = || format!("read {}; --listen replaces it", path.display());
+        self.read_setting(ADDRESS, "--listen", |text| Ok(text.parse()?))
+    }
+
+    /// Returns the number of simulated nodes at the last start.
+    pub(super) fn node_count(&self) -> Result<Option<u32>> {
+        self.read_setting(NODE_COUNT, "--nodes", |text| {
+            let count: u32 = text.parse()?;
+            ensure!(count as usize <= NODES_MAX, "{count} is more than {NODES_MAX}");
+            Ok(count)
+        })
+    }
+
+    /// Reads the file that keeps the value of a flag; `None` if it is missing.
+    fn read_setting<T>(&self, name: &str, flag: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Option<T>> {
+        let path = self.path.join(name);
+        let context = || format!("read {}; {flag} replaces it", path.display());
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read.with_context(context)?,
         };
-        Ok(Some(text.trim().parse::<SocketAddr>().with_context(context)?))
+        Ok(Some(parse(text.trim()).with_context(context)?))
     }
 
-    /// Records how clients reach the API and the store.
-    pub(super) fn record(&self, address: SocketAddr, endpoints: &[String]) -> Result<()> {
+    /// Records how clients reach the API and the store, and the number of simulated nodes.
+    pub(super) fn record(&self, address: SocketAddr, endpoints: &[String], node_count: u32) -> Result<()> {
+        replace(&self.path.join(NODE_COUNT), &format!("{node_count}\n"))?;
         replace(&self.path.join(ADDRESS), &format!("{address}\n"))?;
         replace(&self.path.join("endpoints"), &format!("{}\n", endpoints.join(",")))
     }

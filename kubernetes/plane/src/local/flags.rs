@@ -1,29 +1,47 @@
-//! The flags that shape a local control plane: its simulated nodes, and its addresses.
+//! The flags that shape a local control plane: its simulated nodes, its controllers, and its addresses.
 
 use crate::limits::NODES_MAX;
 use crate::selection::Selection;
 use crate::shape::NodeShape;
 use anyhow::Result;
+use clap::{Args as _, FromArgMatches as _};
 use mechi_builtin::simulated_nodes::Fleet;
 use mechi_node::Network;
 use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpListener;
 
+/// The number of simulated nodes without `--nodes`.
+const DEFAULT_COUNT: u32 = 3;
+
 #[derive(clap::Args, Debug)]
 pub struct Nodes {
-    /// Number of simulated nodes
-    #[arg(long = "nodes", value_name = "COUNT", default_value_t = 3)]
+    /// Number of simulated nodes [default: 3]
+    #[arg(long = "nodes", value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=NODES_MAX as i64))]
-    pub(super) count: u32,
+    pub(super) count: Option<u32>,
     #[command(flatten)]
     shape: NodeShape,
     #[command(flatten)]
     pub(super) selection: Selection,
+    /// Stores the objects that mechi-control does not enforce, such as quotas, NetworkPolicies, admission policies and
+    /// webhooks on pods, instead of refusing them. They then restrict nothing
+    #[arg(long)]
+    pub(crate) accept_unenforced: bool,
 }
 
 impl Nodes {
+    /// So many nodes, with the defaults of all other flags.
+    pub(crate) fn with_count(count: u32) -> Result<Self> {
+        let no_flags = Self::augment_args(clap::Command::new("up")).try_get_matches_from(["up"])?;
+        Ok(Self { count: Some(count), ..Self::from_arg_matches(&no_flags)? })
+    }
+
+    pub(super) fn count(&self) -> u32 {
+        self.count.unwrap_or(DEFAULT_COUNT)
+    }
+
     pub(super) fn names(&self) -> Vec<String> {
-        (0..self.count).map(|number| format!("node-{number}")).collect()
+        (0..self.count()).map(|number| format!("node-{number}")).collect()
     }
 
     pub(super) fn fleet(&self) -> impl Fn() -> Fleet + Send + use<> {

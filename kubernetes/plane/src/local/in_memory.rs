@@ -47,6 +47,7 @@ impl Plane {
         let kv = Local::new(1);
         let (outages_tx, outages_rx) = mpsc::channel(KILLS_MAX);
         options.has_controllers = true;
+        options.accepts_unenforced = nodes.accept_unenforced;
         options.nodes = Some(outages_tx);
         if let Some(network) = addresses.service_network {
             options.service_network = network.to_string();

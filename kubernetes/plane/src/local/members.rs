@@ -1,4 +1,4 @@
-//! The store of `up --data-dir`: `mechi local`, which starts the members and restarts one that exits.
+//! The store of `up --data-dir` and `demo`: `mechi local`, which starts the members and restarts one that exits.
 //!
 //! The members have no authentication, so they listen only on Unix sockets, in a folder that no other user can enter.
 //! `mechi local` stops when its standard input closes, so the members end with `up`, even if `up` is killed.
@@ -20,15 +20,15 @@ pub(super) const STORE_MARKER: &str = "mechi-local.json";
 const PROBLEM_MARKERS: [&str; 3] = [" ended (", " says: ", " has no data: "];
 
 /// A running `mechi local`.
-pub(super) struct Members {
-    pub(super) endpoints: Vec<String>,
+pub(crate) struct Members {
+    pub(crate) endpoints: Vec<String>,
     child: Child,
     output: Lines<BufReader<ChildStdout>>,
 }
 
 impl Members {
     /// Starts the members in a folder, and returns once they serve. Without `count`, a new cluster has one member.
-    pub(super) async fn start(folder: &Path, count: Option<u8>, restore: Option<&Path>) -> Result<Self> {
+    pub(crate) async fn start(folder: &Path, count: Option<u8>, restore: Option<&Path>) -> Result<Self> {
         let program = find_program("mechi").context("the program mechi is neither beside this one nor in PATH")?;
         let mut command = local_command(&program, folder, count, restore)?;
 
@@ -61,7 +61,7 @@ impl Members {
     }
 
     /// Logs the exits and restarts of members, until `mechi local` itself exits.
-    pub(super) async fn log_until_exit(&mut self) {
+    pub(crate) async fn log_until_exit(&mut self) {
         while let Ok(Some(line)) = self.output.next_line().await {
             if !line.is_empty() && !line.starts_with("Ctrl-C") {
                 tracing::warn!("{line}");
@@ -69,7 +69,7 @@ impl Members {
         }
     }
 
-    pub(super) async fn stop(mut self) -> Result<()> {
+    pub(crate) async fn stop(mut self) -> Result<()> {
         drop(self.child.stdin.take());
         let status = timeout(MEMBERS_STOP_MAX, self.child.wait()).await.context("the members have not stopped")??;
         ensure!(status.success(), "`mechi local` has ended ({status})");

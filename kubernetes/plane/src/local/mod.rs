@@ -18,5 +18,7 @@ pub mod up;
 pub mod envtest;
 pub mod remote;
 
+pub(crate) use durable::Durable;
 pub use flags::Nodes;
 pub(crate) use in_memory::Plane;
+pub(crate) use members::Members;

@@ -39,7 +39,9 @@ const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
     ]),
     group = clap::ArgGroup::new("real").multiple(true).requires("real_node").args(["node_name", "node_ip", "node_dir"]),
 )]
-#[command(mut_arg("count", |flag| flag.default_value_if("real_node", "true", "0")))]
+#[command(mut_arg("count", |flag| flag.help(
+    "Number of simulated nodes [default: with --data-dir that of the last start; otherwise 3, or 0 with --real-node]"
+)))]
 #[command(mut_arg("endpoints", |flag| flag.help(
     "Keeps the objects in this Mechi or etcd: host:port, http://host:port or https://host:port. The other options for \
      it are also set by etcdctl's variables"
@@ -47,7 +49,7 @@ const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 pub struct Up {
     #[command(flatten)]
     nodes: Nodes,
-    /// Also makes this machine a real node, as `mechi-control node` does; it needs root. --nodes is then 0 by default
+    /// Also makes this machine a real node, as `mechi-control node` does; it needs root
     #[arg(long)]
     real_node: bool,
     #[command(flatten)]
@@ -128,8 +130,9 @@ impl Up {
         }
     }
 
-    async fn run_plane(self, ready: Ready, stop: watch::Receiver<bool>) -> Result<bool> {
+    async fn run_plane(mut self, ready: Ready, stop: watch::Receiver<bool>) -> Result<bool> {
         let folder = self.data_dir.as_deref().map(DataDir::open).transpose()?;
+        self.nodes.count = self.node_count(folder.as_ref())?;
         let address = self.listen_address(folder.as_ref())?;
         let credentials = self.given_credentials()?;
         if folder.is_none() && !self.store.has_endpoints() {
@@ -144,6 +147,16 @@ impl Up {
             None => self.run_on_store(None, socket, credentials, &ready, stop).await?,
         }
         Ok(true)
+    }
+
+    /// Chooses the number of simulated nodes; `None` for the default. With `--data-dir`, the last start's number is
+    /// reused, so that a restart without the flag adds no simulated nodes to a cluster of real ones.
+    fn node_count(&self, folder: Option<&DataDir>) -> Result<Option<u32>> {
+        let count = match (self.nodes.count, folder) {
+            (None, Some(folder)) => folder.node_count()?,
+            (given, _) => given,
+        };
+        Ok(count.or(self.real_node.then_some(0)))
     }
 
     /// Chooses the API's address. With `--data-dir`, the last start's address is reused, so that old kubeconfigs work.
@@ -205,7 +218,7 @@ impl Up {
             started = Members::start(&store_folder, self.members, self.restore.as_deref()) => started?,
             _ = stop.changed() => return Ok(()),
         };
-        folder.record(socket.local_addr()?, &members.endpoints)?;
+        folder.record(socket.local_addr()?, &members.endpoints, self.nodes.count())?;
         tracing::info!(endpoints = members.endpoints.join(","), "the store serves");
 
         let up = Self { store: Store::at(members.endpoints.clone()), ..self };
@@ -297,7 +310,7 @@ async fn run_node(
     node.run(Some(&Kubeconfig::at(path)), stopped, crate::log::print).await
 }
 
-fn temporary_folder() -> Result<tempfile::TempDir> {
+pub(crate) fn temporary_folder() -> Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("mechi-control-").tempdir().context("make a temporary folder")
 }
 

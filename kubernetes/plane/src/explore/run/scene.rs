@@ -102,6 +102,9 @@ impl Scene<'_> {
         let assets = self.folder.join("envtest");
         let mut variables = self.scratch_variables();
         variables.push(("USE_EXISTING_CLUSTER", "false".into()));
+        if self.test.nodes.accept_unenforced {
+            variables.push((envtest::ACCEPT_UNENFORCED, "true".into()));
+        }
         for (name, path) in envtest::prepare(&assets, self.job.plan.as_ref())? {
             variables.push((name, path.into()));
         }
