@@ -98,7 +98,8 @@ def both_servers(home: Path) -> Iterator[list[Server]]:
                 --service-cluster-ip-range=10.0.0.0/24 --allow-privileged=true --service-account-key-file=ca.crt
                 --service-account-signing-key-file=ca.key --service-account-issuer=https://127.0.0.1
                 --disable-admission-plugins=ServiceAccount {own}"""
-            processes.append(stack.enter_context(Process([program, *flags.split()], home / f"{name}.log", cwd=home)))
+            line = ["env", "MECHI_ACCEPT_UNENFORCED=true", program, *flags.split()]
+            processes.append(stack.enter_context(Process(line, home / f"{name}.log", cwd=home)))
             connection = http.client.HTTPSConnection("127.0.0.1", port, context=tls, timeout=WAIT_SECONDS)
             servers.append(Server(connection, store, name == "real"))
         for process, server in zip(processes, servers, strict=True):
