@@ -52,7 +52,9 @@ impl Document {
     }
 
     pub(crate) fn object<T: Resource>(&self, name: &str) -> serde_json::Result<Object<T>> {
-        let status = if self.status.is_null() { T::Status::default() } else { T::Status::deserialize(&self.status)? };
+        // A newer program may store a status for a kind that has none here.
+        let has_none = self.status.is_null() || size_of::<T::Status>() == 0;
+        let status = if has_none { T::Status::default() } else { T::Status::deserialize(&self.status)? };
         self.with_status(name, status)
     }
 

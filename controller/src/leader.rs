@@ -28,6 +28,8 @@ pub(crate) type NewController = Arc<dyn Fn() -> Box<dyn Controller> + Send + Syn
 pub(crate) enum Report {
     /// It has planned writes from the cache at this revision.
     Planned(Revision),
+    /// It has asked for an effect, under this fencing token.
+    Acts(Revision),
     Failed(String),
     Panicked(String),
 }
@@ -155,7 +157,10 @@ impl Leader {
         if draft.writes.is_empty() {
             term.performed.remove(&task);
             match step.effect {
-                Some(effect) => term.waiting_effects.push_back((task, effect)),
+                Some(effect) => {
+                    (self.observer)(controller.name(), subject, Report::Acts(term.token));
+                    term.waiting_effects.push_back((task, effect));
+                }
                 None => term.work.done(&task),
             }
         } else if term.work.board(task.clone(), &draft) {

@@ -44,7 +44,10 @@ pub(crate) const SETTLE_REVISIONS_MAX: i64 = 5_000;
 pub(crate) const SHRINK_RUNS_MAX: usize = 200;
 
 /// Lines of the story of a failure. The last ones are kept.
-pub(crate) const STORY_LINES_MAX: usize = 24;
+pub(crate) const STORY_LINES_MAX: usize = 2_000;
+
+/// Lines of that story that are printed, unless the seed was chosen.
+pub(crate) const STORY_SHOWN_MAX: usize = 24;
 
 /// Characters of an object in that story.
 pub(crate) const STORY_VALUE_CHARS_MAX: usize = 120;

@@ -144,7 +144,8 @@ pub enum Event<T: Resource> {
     Removed(String),
 }
 
-/// Reports each change of the objects of a kind, in order.
+/// Reports each change of the objects of a kind, in order. It does not notice a store that was replaced by an empty
+/// one.
 pub struct Watch<T, K: Kv = Etcd> {
     watch: K::Watch,
     prefix: String,

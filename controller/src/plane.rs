@@ -31,6 +31,8 @@ pub struct ControlPlane {
     pub(crate) prefix: String,
     pub(crate) name: String,
     controllers: Vec<NewController>,
+    /// The kind and the name of each type that has a controller.
+    kinds: Vec<(&'static str, &'static str)>,
     /// The kind and the name of each effect.
     effects: Vec<(&'static str, String)>,
     lease: Duration,
@@ -45,6 +47,7 @@ impl ControlPlane {
             prefix: prefix.to_owned(),
             name: "main".to_owned(),
             controllers: Vec::new(),
+            kinds: Vec::new(),
             effects: Vec::new(),
             lease: Duration::from_millis(TTL_MS),
             metrics_address: None,
@@ -70,6 +73,7 @@ impl ControlPlane {
         let path = std::any::type_name::<F>().trim_end_matches("::{{closure}}");
         let name = path.rsplit("::").next().unwrap_or(path).to_owned();
         let function = Arc::new(reconcile);
+        self.add_kind::<T>();
         self.controllers.push(Arc::new(move || {
             Box::new(Function { name: name.clone(), function: function.clone(), kind: PhantomData })
         }));
@@ -78,6 +82,9 @@ impl ControlPlane {
 
     /// Adds a scheduler.
     pub fn scheduler<J: Resource, W: Resource>(mut self, scheduler: Scheduler<J, W>) -> Self {
+        self.add_kind::<J>();
+        self.add_kind::<W>();
+
         let copy = scheduler.clone();
         self.controllers.push(Arc::new(move || Box::new(Releaser(copy.clone()))));
         self.controllers.push(Arc::new(move || Box::new(Placer::new(scheduler.clone()))));
@@ -105,6 +112,7 @@ impl ControlPlane {
             apply: Arc::new(move |object, attempt| Box::pin(apply(object, attempt))),
             clean_up: Arc::new(move |object, attempt| Box::pin(clean_up(object, attempt))),
         };
+        self.add_kind::<T>();
         self.effects.push((T::KIND, name.to_owned()));
         self.controllers.push(Arc::new(move || Box::new(performer.clone())));
         self
@@ -166,6 +174,10 @@ impl ControlPlane {
         Ok(())
     }
 
+    fn add_kind<T: Resource>(&mut self) {
+        self.kinds.push((T::KIND, std::any::type_name::<T>()));
+    }
+
     pub(crate) fn check(&self) -> Result<(), Error> {
         layout::check_prefix(&self.prefix)?;
         layout::check_name("the name of a control plane", &self.name)?;
@@ -173,6 +185,13 @@ impl ControlPlane {
             return Err(Error::Invalid(format!("the lease is {:?}, and must be in {LEASES:?}", self.lease)));
         }
 
+        for (kind, name) in &self.kinds {
+            layout::check_name("a kind", kind)?;
+            if let Some((_, other)) = self.kinds.iter().find(|(other_kind, other)| other_kind == kind && other != name)
+            {
+                return Err(Error::Invalid(format!("the types {name} and {other} are both of the kind {kind}")));
+            }
+        }
         for (position, effect @ (kind, name)) in self.effects.iter().enumerate() {
             layout::check_name("the name of an effect", name)?;
             if self.effects[..position].contains(effect) {

@@ -121,6 +121,10 @@ impl Snapshot {
         self.lists.get(list).into_iter().flat_map(BTreeMap::values)
     }
 
+    pub(crate) fn is_member(&self, list: &str, id: &str) -> bool {
+        self.lists.get(list).is_some_and(|members| members.contains_key(id))
+    }
+
     /// An object of this kind whose lists are unknown.
     pub(crate) fn unreadable_of(&self, kind: &str) -> Option<&Arc<Entry>> {
         self.unreadable.iter().find(|id| layout::split(id).0 == kind).map(|id| &self.objects[id])

@@ -28,6 +28,8 @@ pub struct Step<'a> {
     pub(crate) record: Record,
     /// The objects as this step has written them; `None` if it has removed one.
     written: BTreeMap<String, Option<Document>>,
+    /// The lists whose members and desired parts are guarded.
+    lists: Vec<layout::List>,
     now: Moment,
     /// The fencing token of the leader that runs the step.
     pub(crate) token: Revision,
@@ -54,6 +56,7 @@ impl<'a> Step<'a> {
             snapshot,
             record: Record::default(),
             written: BTreeMap::new(),
+            lists: Vec::new(),
             now,
             token: 0,
             again_ms: None,
@@ -204,6 +207,10 @@ impl<'a> Step<'a> {
 
     /// Guards the members of a list and their desired parts. Returns whether the list may have members.
     pub(crate) fn guard_list(&mut self, list: &str) -> bool {
+        let has_members = self.snapshot.members(list).next().is_some();
+        if has_members && !self.lists.iter().any(|known| known == list) {
+            self.lists.push(list.to_owned());
+        }
         if self.guard_stamp(&format!("{STAMP}{list}")) {
             return true;
         }
@@ -222,12 +229,21 @@ impl<'a> Step<'a> {
         revision != 0
     }
 
-    /// Reads an object's document with this step's writes.
+    /// A guarded list that an object is on.
+    fn guarded_list_of(&self, id: &str) -> Option<&layout::List> {
+        self.lists.iter().find(|list| self.snapshot.is_member(list, id))
+    }
+
+    /// Reads an object's document with this step's writes, and guards at least its desired part.
+    ///
+    /// A member of a guarded list needs no guard of its own. Otherwise a loop over a long list would fill the
+    /// transaction with the objects that are already as they should be.
     pub(crate) fn current(&mut self, id: &str) -> Result<Option<Document>, Error> {
-        match self.written.get(id) {
-            Some(written) => Ok(written.clone()),
-            None => self.read(id).map(|entry| entry.document.clone()).transpose(),
+        if let Some(written) = self.written.get(id) {
+            return Ok(written.clone());
         }
+        let entry = if self.guarded_list_of(id).is_some() { self.snapshot.entry(id) } else { self.read(id) };
+        entry.map(|entry| entry.document.clone()).transpose()
     }
 
     pub(crate) fn update_named<T: Resource>(
@@ -248,6 +264,10 @@ impl<'a> Step<'a> {
 
         let edited = stored.edited(&old, new);
         if edited == stored {
+            // That nothing changes may depend on the status.
+            if let Some(list) = self.guarded_list_of(&id) {
+                self.guard_stamp(&format!("{STATUS}{list}"));
+            }
             return Ok(());
         }
         self.put_readable::<T>(&id, edited)

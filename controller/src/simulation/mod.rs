@@ -8,7 +8,7 @@ pub use run::{Simulation, State};
 
 use crate::error::Result;
 use crate::leader::panic_text;
-use crate::limits::SHRINK_RUNS_MAX;
+use crate::limits::{SHRINK_RUNS_MAX, STORY_SHOWN_MAX};
 use faults::{Faults, Site};
 use run::Violation;
 use std::cell::RefCell;
@@ -34,7 +34,9 @@ const SEED_VARIABLE: &str = "MECHI_TEST_SEED";
 /// rest, a reconcile panics, or the scenario panics or returns an error.
 #[track_caller]
 pub fn simulate(seeds: Range<u64>, scenario: impl Fn(&mut Simulation) -> Result) {
-    let seeds = match std::env::var_os(SEED_VARIABLE) {
+    let chosen = std::env::var_os(SEED_VARIABLE);
+    let is_chosen = chosen.is_some();
+    let seeds = match chosen {
         None => seeds,
         Some(text) => (text.to_str().and_then(parse_seeds))
             .unwrap_or_else(|| panic!("{SEED_VARIABLE} is {text:?}, and must be a number N or a range A..B")),
@@ -42,7 +44,8 @@ pub fn simulate(seeds: Range<u64>, scenario: impl Fn(&mut Simulation) -> Result)
     assert!(!seeds.is_empty(), "{seeds:?} has no seed");
 
     if let Some(failure) = find_failure(seeds, scenario) {
-        panic!("{failure}");
+        assert!(is_chosen, "{failure}");
+        panic!("{failure:#}");
     }
 }
 
@@ -75,7 +78,8 @@ pub fn find_failure(seeds: Range<u64>, scenario: impl Fn(&mut Simulation) -> Res
     Some(Failure { seed, cause, fault_count: needed.len(), story })
 }
 
-/// A run that has failed, with as few faults as were found to cause a failure.
+/// A run that has failed, with as few faults as were found to cause a failure. `{}` prints the end of its
+/// story, and `{:#}` all of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Failure {
@@ -92,7 +96,11 @@ pub struct Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "seed {} fails (faults needed: {}):", self.seed, self.fault_count)?;
-        for line in &self.story {
+        let hidden_count = if f.alternate() { 0 } else { self.story.len().saturating_sub(STORY_SHOWN_MAX) };
+        if hidden_count > 0 {
+            writeln!(f, "(earlier lines are shown if you set {SEED_VARIABLE})")?;
+        }
+        for line in &self.story[hidden_count..] {
             writeln!(f, "{line}")?;
         }
         write!(f, "{}\nTo repeat it, set {SEED_VARIABLE}={}", self.cause, self.seed)

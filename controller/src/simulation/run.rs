@@ -164,7 +164,11 @@ impl Simulation {
                     _ => fail("the controllers never stop writing".to_owned()),
                 }
             }
-            if !self.advance(active_ms + REST_MS) && self.written_ms <= active_ms {
+
+            // An effect that hangs fails at its time limit.
+            let is_acting = Arc::strong_count(&self.world.lock().effects) > 1;
+            let end_ms = if is_acting { self.now_ms() } else { active_ms } + REST_MS;
+            if !self.advance(end_ms) && !is_acting && self.written_ms <= active_ms {
                 break;
             }
         }
@@ -223,6 +227,9 @@ impl Simulation {
                 Report::Planned(_) if controller == "sweeper" => {}
                 Report::Planned(at) => {
                     world.tell(|| format!("replica {replica} runs {controller} for {subject}, and sees revision {at}"));
+                }
+                Report::Acts(token) => {
+                    world.tell(|| format!("replica {replica} starts {controller} for {subject}, with token {token}"));
                 }
                 Report::Failed(error) => {
                     let text = format!("{controller} fails for {subject}: {error}");

@@ -43,6 +43,8 @@ pub(super) struct World {
     pub(super) authors: BTreeMap<Revision, String>,
     /// The time and the text of the last failure of a reconcile.
     pub(super) last_failure: Option<(u64, String)>,
+    /// Each running effect holds a clone.
+    pub(super) effects: Arc<()>,
     pub(super) panic: Option<String>,
     pub(super) ignores_stamps: bool,
     /// The last lines of the story, and the number of all; `None` if the run tells none.
@@ -68,6 +70,7 @@ impl Shared {
             checked: 1,
             authors: BTreeMap::new(),
             last_failure: None,
+            effects: Arc::default(),
             panic: None,
             ignores_stamps: false,
             story: tells_story.then(Default::default),
@@ -241,7 +244,9 @@ impl Host for Link {
 
     fn perform(&self, effect: Effect) -> Effect {
         let link = self.clone();
+        let running = self.world.lock().effects.clone();
         Box::pin(async move {
+            let _running = running;
             let execute = async |_| {
                 link.world.lock().tell(|| format!("replica {} acts in the outside world", link.replica));
                 effect.await

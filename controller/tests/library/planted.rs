@@ -91,6 +91,27 @@ fn an_effect_that_ignores_its_key() {
 }
 
 #[test]
+fn an_effect_that_hangs() {
+    found("keeps failing: dns fails for records/a: it did not end within", |simulation| {
+        let hang = |_: Arc<Object<Record>>, _| std::future::pending();
+        simulation.start(ControlPlane::new(PREFIX).effect("dns", hang, async |_, _| Ok(())));
+        Ok(simulation.create(&Object::new("a", Record { address: 1 }))?)
+    });
+}
+
+#[test]
+fn two_types_of_one_kind() {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Pond {}
+    mechi_controller::resource!(Pond, "pools");
+
+    found("are both of the kind pools", |simulation| {
+        simulation.start(ControlPlane::new(PREFIX).controller(keep_size).controller(|_, _: &Object<Pond>| Ok(())));
+        Ok(())
+    });
+}
+
+#[test]
 fn state_in_the_controllers_memory() {
     found("no job", |simulation| {
         let calls = AtomicUsize::new(0);

@@ -40,6 +40,32 @@ fn a_pool_that_needs_many_transactions_is_filled_placed_and_collected() {
 }
 
 #[test]
+fn a_loop_gets_past_the_objects_that_need_no_write() {
+    fn pass_on(step: &mut Step, pool: &Object<Pool>) -> Result {
+        for job in step.desired::<Job>(mechi_controller::Select::Owner("pools", &pool.name))? {
+            step.update(&job, |job| job.spec.cpus = 2)?;
+            step.checkpoint()?;
+        }
+        Ok(())
+    }
+    fn hold(step: &mut Step, job: &Object<Job>) -> Result {
+        Ok(step.update(job, |job| job.finalizers.extend(["hold".to_owned()]))?)
+    }
+
+    simulate(0..2, |simulation| {
+        simulation.start(ControlPlane::new(PREFIX).controller(keep_size).controller(pass_on).controller(hold));
+        simulation.create(&Object::new("web", Pool { size: 300 }))?;
+        simulation.settle();
+        simulation.update::<Pool>("web", |pool| pool.spec.size = 0)?;
+        simulation.settle();
+
+        let jobs = simulation.state().list::<Job>();
+        assert_eq!(jobs.iter().filter(|job| job.spec.cpus == 2 && job.is_deleting).count(), 300);
+        Ok(())
+    });
+}
+
+#[test]
 fn two_programs_with_elections_of_their_own_never_exceed_a_size() {
     simulate(0..50, |simulation| {
         simulation.start(ControlPlane::new(PREFIX).controller(keep_size));

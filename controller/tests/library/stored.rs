@@ -102,6 +102,10 @@ async fn fields_of_a_newer_program_are_kept() -> Result {
     objects.update::<Job>("a", |job| (job.spec.cpus, job.status.beats) = (3, 4)).await?;
     let kept = json!({"note": 1, "spec": {"cpus": 3, "gpus": 2}, "status": {"beats": 4, "is_done": false, "log": "x"}});
     assert_eq!(stored(&store, "/shop/jobs/a"), kept);
+
+    store.txn(&Txn::new().put("/shop/workers/a", r#"{"spec": {"cpus": 1}, "status": {"load": 1}}"#)).await?;
+    objects.update::<Worker>("a", |worker| worker.spec.cpus = 2).await?;
+    assert_eq!(stored(&store, "/shop/workers/a"), json!({"spec": {"cpus": 2}, "status": {"load": 1}}));
     Ok(())
 }
 

@@ -6,6 +6,7 @@ use mechi_jobs::{Batch, Job, PREFIX, WORKER, Worker};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 /// Runs commands on workers
@@ -75,11 +76,22 @@ async fn work(objects: &Objects, name: &str, cpus: u32) -> Result {
         created => created?,
     }
 
-    loop {
-        let Err(error) = follow(objects, name).await;
-        eprintln!("{error}");
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    let follow_for_ever = async {
+        loop {
+            let Err(error) = follow(objects, name).await;
+            eprintln!("{error}");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+        () = follow_for_ever => {}
     }
+
+    // The scheduler then places its jobs elsewhere.
+    Ok(objects.delete::<Worker>(name).await?)
 }
 
 /// Runs the worker's jobs until the watch fails. They are killed then, since they may have been placed elsewhere.
