@@ -1,4 +1,4 @@
-//! The warnings of Pod Security.
+//! Pod Security: its warnings, and the changes of pods that it refuses.
 
 use crate::fixture::{Client, PODS, named, with};
 use serde_json::{Value, json};
@@ -117,4 +117,21 @@ async fn a_stricter_level_names_the_existing_pods_that_it_would_refuse() {
     // The same level, and a lower one, refuse no further pod.
     assert_eq!(set_level(&client, "enforce", "restricted").await, NONE);
     assert_eq!(set_level(&client, "enforce", "baseline").await, NONE);
+}
+
+#[tokio::test]
+async fn an_existing_pod_cannot_get_an_image_or_a_profile_against_the_enforced_level() {
+    let client = Client::start().await;
+    warnings(&client, "POST", PODS, with(named("old"), json!({"spec": privileged_spec()})), 201).await;
+    warnings(&client, "POST", PODS, plain_pod("plain"), 201).await;
+    set_level(&client, "enforce", "baseline").await;
+
+    let old = format!("{PODS}/old");
+    let mut spec = client.get(&old).await.1["spec"].clone();
+    spec["containers"][0]["image"] = json!("other");
+    warnings(&client, "PATCH", &old, json!({"spec": spec}), 403).await;
+    warnings(&client, "PATCH", &old, json!({"metadata": {"labels": {"a": "b"}}}), 200).await;
+
+    let unconfined = json!({"container.apparmor.security.beta.kubernetes.io/c": "unconfined"});
+    warnings(&client, "PATCH", &format!("{PODS}/plain"), json!({"metadata": {"annotations": unconfined}}), 403).await;
 }

@@ -72,7 +72,7 @@ impl Level {
             rules.extend(&RESTRICTED);
         }
 
-        rules.retain(|rule| (rule.is_broken)(&pod["spec"]));
+        rules.retain(|rule| (rule.is_broken)(pod));
         rules
     }
 
@@ -90,7 +90,7 @@ impl Level {
 struct Rule {
     /// How the message names a violation.
     violation: &'static str,
-    /// Whether a pod's spec breaks the rule.
+    /// Whether a pod breaks the rule.
     is_broken: fn(&Value) -> bool,
     /// Explains what the rule requires, if `violation` does not make it obvious.
     hint: Option<&'static str>,
@@ -139,7 +139,7 @@ static RESTRICTED: [Rule; 7] = [
     Rule::new("seccompProfile", lacks_seccomp).with_hint("its type must be \"RuntimeDefault\" or \"Localhost\""),
 ];
 
-/// Checks a new pod against the level of its namespace.
+/// Checks a pod against the level of its namespace.
 ///
 /// # Errors
 ///
@@ -242,40 +242,57 @@ fn is_linux(spec: &Value) -> bool {
     spec.text("os.name") != "windows"
 }
 
-fn disables_app_armor(spec: &Value) -> bool {
+fn disables_app_armor(pod: &Value) -> bool {
+    let spec = &pod["spec"];
+    let is_confined = |profile: &str| matches!(profile, "" | "runtime/default") || profile.starts_with("localhost/");
     all_contexts(spec).any(|context| context.at("appArmorProfile.type") == "Unconfined")
+        || app_armor_annotations(pod).any(|(_, profile)| !profile.as_str().is_some_and(is_confined))
 }
 
-fn adds_capabilities(spec: &Value) -> bool {
+/// The annotations that choose the AppArmor profiles of containers.
+pub fn app_armor_annotations(pod: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    let annotations = pod.at("metadata.annotations").as_object().into_iter().flatten();
+    annotations.filter(|(name, _)| name.starts_with("container.apparmor.security.beta.kubernetes.io/"))
+}
+
+fn adds_capabilities(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     all_contexts(spec).flat_map(|context| context.texts("capabilities.add")).any(|name| !is_among(CAPABILITIES, name))
 }
 
-fn shares_host_namespaces(spec: &Value) -> bool {
+fn shares_host_namespaces(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     spec.is("hostNetwork") || spec.is("hostPID") || spec.is("hostIPC")
 }
 
-fn mounts_host_path(spec: &Value) -> bool {
+fn mounts_host_path(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     spec.items("volumes").iter().any(|volume| volume.has("hostPath"))
 }
 
-fn opens_host_port(spec: &Value) -> bool {
+fn opens_host_port(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     containers(spec).flat_map(|container| container.items("ports")).any(|port| port.has("hostPort"))
 }
 
-fn probes_other_host(spec: &Value) -> bool {
+fn probes_other_host(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     let mut handlers = containers(spec).flat_map(|container| HANDLERS.map(|path| container.at(path)));
     handlers.any(|handler| handler.has("httpGet.host") || handler.has("tcpSocket.host"))
 }
 
-fn is_privileged(spec: &Value) -> bool {
+fn is_privileged(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     all_contexts(spec).any(|context| context.is("privileged"))
 }
 
-fn unmasks_proc_for_host_users(spec: &Value) -> bool {
+fn unmasks_proc_for_host_users(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     !has_user_namespace(spec) && all_contexts(spec).any(|context| context["procMount"] == "Unmasked")
 }
 
-fn sets_selinux_label(spec: &Value) -> bool {
+fn sets_selinux_label(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     let mut options = all_contexts(spec).flat_map(|context| context.entries("seLinuxOptions"));
     options.any(|(name, value)| match name.as_str() {
         "level" => false,
@@ -284,23 +301,28 @@ fn sets_selinux_label(spec: &Value) -> bool {
     })
 }
 
-fn disables_seccomp(spec: &Value) -> bool {
+fn disables_seccomp(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     all_contexts(spec).any(|context| context.at("seccompProfile.type") == "Unconfined")
 }
 
-fn sets_unsafe_sysctl(spec: &Value) -> bool {
+fn sets_unsafe_sysctl(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     spec.items("securityContext.sysctls").iter().any(|sysctl| !is_among(SYSCTLS, sysctl.text("name")))
 }
 
-fn is_host_process(spec: &Value) -> bool {
+fn is_host_process(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     all_contexts(spec).any(|context| context.is("windowsOptions.hostProcess"))
 }
 
-fn allows_privilege_escalation(spec: &Value) -> bool {
+fn allows_privilege_escalation(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     is_linux(spec) && container_contexts(spec).any(|context| context["allowPrivilegeEscalation"] != false)
 }
 
-fn keeps_capabilities(spec: &Value) -> bool {
+fn keeps_capabilities(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     let is_restricted = |context: &Value| {
         context.texts("capabilities.drop").contains(&"ALL")
             && context.texts("capabilities.add").iter().all(|name| *name == "NET_BIND_SERVICE")
@@ -308,23 +330,28 @@ fn keeps_capabilities(spec: &Value) -> bool {
     is_linux(spec) && !container_contexts(spec).all(is_restricted)
 }
 
-fn unmasks_proc(spec: &Value) -> bool {
+fn unmasks_proc(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     container_contexts(spec).any(|context| context["procMount"] == "Unmasked")
 }
 
-fn has_restricted_volume(spec: &Value) -> bool {
+fn has_restricted_volume(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     spec.items("volumes").iter().flat_map(|volume| volume.as_entries()).any(|(name, _)| !is_among(VOLUME_FIELDS, name))
 }
 
-fn may_run_as_root(spec: &Value) -> bool {
+fn may_run_as_root(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     let allows_root = all_contexts(spec).any(|context| context["runAsNonRoot"] == false);
     !has_user_namespace(spec) && (allows_root || any_container_lacks(spec, "runAsNonRoot"))
 }
 
-fn runs_as_root(spec: &Value) -> bool {
+fn runs_as_root(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     !has_user_namespace(spec) && all_contexts(spec).any(|context| context["runAsUser"] == 0)
 }
 
-fn lacks_seccomp(spec: &Value) -> bool {
+fn lacks_seccomp(pod: &Value) -> bool {
+    let spec = &pod["spec"];
     is_linux(spec) && any_container_lacks(spec, "seccompProfile")
 }

@@ -31,7 +31,7 @@ impl ApiServer {
         let old_or_null = old.unwrap_or(&Value::Null);
         self.restrict_node(call, new, old_or_null).await?;
         self.refuse_unenforced(call, new, old)?;
-        self.warn_of_pod_security(call, new, old).await?;
+        self.review_pod_security(call, new, old).await?;
 
         match call.resource.builtin_kind() {
             // These kinds also write other keys.

@@ -8,7 +8,7 @@ use mechi_model::rules::{pod_security, resources};
 use serde_json::Value;
 
 impl ApiServer {
-    /// Refuses a new pod that violates its namespace's `enforce` level, and warns if it violates the `warn` level.
+    /// Refuses a pod that violates its namespace's `enforce` level, and warns if it violates the `warn` level.
     pub(super) async fn enforce_pod_security(&self, call: &Call, pod: &Value) -> Result<()> {
         let namespace = self.namespace_or_null(call).await?;
 
@@ -21,9 +21,9 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Adds Pod Security warnings to a write that contains a pod template, changes a pod's images, or tightens a
-    /// namespace's level. These writes are never refused here.
-    pub(super) async fn warn_of_pod_security(&self, call: &Call, new: &Value, old: Option<&Value>) -> Result<()> {
+    /// Checks a pod again if its images or AppArmor profiles change. Warns about a write that contains a pod template,
+    /// or tightens a namespace's level.
+    pub(super) async fn review_pod_security(&self, call: &Call, new: &Value, old: Option<&Value>) -> Result<()> {
         if !call.subresource.is_empty() {
             return Ok(());
         }
@@ -33,7 +33,9 @@ impl ApiServer {
                 self.warn_of_existing_pods(call, new).await;
                 return Ok(());
             }
-            ("Pod", Some(old)) if !images(old).eq(images(new)) => new,
+            ("Pod", Some(old)) if runs_otherwise(old, new) => {
+                return self.enforce_pod_security(call, new).await;
+            }
             (kind, _) => template(kind, new),
         };
         if pod.is_null() {
@@ -77,6 +79,12 @@ fn template<'a>(kind: &str, object: &'a Value) -> &'a Value {
         "PodTemplate" => object.at("template"),
         _ => &Value::Null,
     }
+}
+
+/// Whether an update changes a pod's images or AppArmor profiles.
+fn runs_otherwise(old: &Value, new: &Value) -> bool {
+    let profiles = pod_security::app_armor_annotations;
+    !images(old).eq(images(new)) || !profiles(old).eq(profiles(new))
 }
 
 fn images(pod: &Value) -> impl Iterator<Item = &str> {
