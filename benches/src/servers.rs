@@ -45,7 +45,8 @@ impl Programs {
     }
 }
 
-fn version(program: &Path) -> Result<String> {
+/// The first two lines of a program's `--version`, and its size.
+pub fn version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("start {}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout);

@@ -8,6 +8,9 @@ pub const SETTLE_MAX: Duration = Duration::from_secs(300);
 /// Time to create or to bind all pods of a scenario.
 pub const PODS_MAX: Duration = Duration::from_secs(900);
 
+/// Time for which the library's writes are counted. A rate is that of this window, if work is left at its end.
+pub const WINDOW_MAX: Duration = Duration::from_secs(10);
+
 /// Time for the next replica to become the leader and to bind a pod.
 pub const LEADER_CHANGE_MAX: Duration = Duration::from_secs(60);
 
@@ -23,5 +26,5 @@ pub const BATCH: usize = 100;
 /// Concurrent transactions that create pods.
 pub const IN_FLIGHT_MAX: usize = 8;
 
-/// The largest number of nodes or pods that the command line accepts.
+/// The largest number of nodes, pods or objects that the command line accepts.
 pub const SIZE_MAX: u64 = 1_000_000;

@@ -35,11 +35,16 @@ pub fn name(n: usize) -> String {
     format!("p-{n}")
 }
 
+/// Connects to the store.
+pub(super) async fn connect(endpoints: Vec<String>) -> Result<Client> {
+    let config = Config::new(endpoints).require_leader().request_timeout(CALL_MAX);
+    Client::connect(config).await.context("connect to the store")
+}
+
 impl Store {
     /// Connects and creates the namespace `default`.
     pub async fn open(endpoints: Vec<String>) -> Result<Self> {
-        let config = Config::new(endpoints).require_leader().request_timeout(CALL_MAX);
-        let kv = Etcd::new(Client::connect(config).await.context("connect to the store")?);
+        let kv = Etcd::new(connect(endpoints).await?);
         let json = json!({"metadata": {"name": "default"}}).to_string();
         let namespace: Namespace = read(json.as_bytes(), true).map_err(|status| anyhow!("{status:?}"))?;
         let made = Api::new(kv.clone()).create(namespace, now()).await;

@@ -1,9 +1,11 @@
-//! The scenarios. Each runs fake nodes and `mechi-control` on fresh servers, and reads its figures from the store.
+//! Runs a scenario on fresh servers. Those in this file run fake nodes and `mechi-control`, and read their figures from
+//! the store.
 
 use super::binds::{Bind, Binds};
 use super::limits::{PODS_MAX, POLL_INTERVAL, SETTLE_MAX};
 use super::pods::{Store, now};
-use super::{Scale, leader_change};
+use super::reconciles::{self, KubeRs};
+use super::{Scale, leader_change, operations};
 use crate::load::limits::{LATENCY_DIGITS, LATENCY_NS_MAX};
 use crate::process;
 use crate::scenario::Sample;
@@ -37,6 +39,10 @@ pub struct Setting {
     pub programs: Programs,
     /// The program `mechi-control`.
     pub control: PathBuf,
+    /// The program `widgets`.
+    pub widgets: PathBuf,
+    /// If set, these programs take the place of `widgets`.
+    pub kube_rs: Option<KubeRs>,
     /// The sizes.
     pub scale: Scale,
 }
@@ -132,6 +138,20 @@ pub fn run(setting: &Setting, name: &str, kind: Kind, members: usize) -> Result<
 }
 
 async fn one(setting: &Setting, name: &str, servers: &Servers) -> Result<Vec<Sample>> {
+    let (small, large) = (setting.scale.objects, setting.scale.large_objects());
+    match name {
+        "reconcile" => reconciles::throughput(setting, servers, name, small).await,
+        "reconcile_large" => reconciles::throughput(setting, servers, name, large).await,
+        "react" => reconciles::latency(setting, servers, name, small).await,
+        "react_large" => reconciles::latency(setting, servers, name, large).await,
+        "client" => operations::client(servers, small).await,
+        "place" => operations::place(servers, large).await,
+        "collect" => operations::collect(servers, large).await,
+        _ => with_pods(setting, name, servers).await,
+    }
+}
+
+async fn with_pods(setting: &Setting, name: &str, servers: &Servers) -> Result<Vec<Sample>> {
     let scale = setting.scale;
     let (nodes, script) = match name {
         "deployment" | "rest" => (scale.deployment_nodes, SCRIPT_READY),

@@ -75,6 +75,7 @@ fn bench_control_helps_and_refuses() {
         control,
         &[
             ("--members 2", "invalid value '2' for '--members <N,...>'\n  [possible values: 1, 3]"),
+            ("--objects 19", "invalid value '19' for '--objects <N>': 19 is not in 20..=100000"),
             ("--nodes 0", "invalid value '0' for '--nodes <N>': 0 is not in 1..=1000000"),
         ],
     );

@@ -1,5 +1,5 @@
-//! Runs every scenario of the control plane with the smallest sizes on one member of Mechi. Every figure must be there;
-//! its value does not matter.
+//! Runs every scenario of the controller library and the control plane with the smallest sizes on one member of Mechi.
+//! Every figure must be there; its value does not matter.
 
 use mechi_benches::control::scenario::{self, Setting};
 use mechi_benches::control::{FIGURES, SCENARIOS, Scale};
@@ -10,7 +10,8 @@ use mechi_harness::process::Kind;
 #[test]
 fn bench_the_control_plane_gives_every_figure() {
     let programs = Programs::find(oracle::etcd(), oracle::mechi()).expect("both programs run");
-    let setting = Setting { programs, control: oracle::mechi_control(), scale: Scale::SMOKE };
+    let widgets = env!("CARGO_BIN_EXE_widgets").into();
+    let setting = Setting { programs, control: oracle::mechi_control(), widgets, kube_rs: None, scale: Scale::SMOKE };
     let mut given = Vec::new();
     for name in SCENARIOS {
         let samples = scenario::run(&setting, name, Kind::Mechi, 1).unwrap_or_else(|error| panic!("{name}: {error:#}"));
