@@ -45,7 +45,7 @@ struct Options {
     rounds: usize,
     /// Run only these scenarios [default: all]
     ///
-    /// Of the library: reconcile, reconcile_large, react, react_large, client, place, collect
+    /// Of the library: reconcile, reconcile_large, react, react_large, client, place, place_mixed, collect
     ///
     /// Of mechi-control: bound, owned, latency, deployment, killed, stopped, rest, memory
     #[arg(long, value_name = "NAME,...", hide_possible_values = true, value_delimiter = ',', value_parser = PossibleValuesParser::new(SCENARIOS))]

@@ -77,13 +77,14 @@ impl Scale {
 }
 
 /// Names of the scenarios, in the order in which they run.
-pub const SCENARIOS: [&str; 15] = [
+pub const SCENARIOS: [&str; 16] = [
     "reconcile",
     "reconcile_large",
     "react",
     "react_large",
     "client",
     "place",
+    "place_mixed",
     "collect",
     "bound",
     "owned",
@@ -99,7 +100,7 @@ pub const SCENARIOS: [&str; 15] = [
 pub const KUBE_RS_SCENARIOS: &[&str] = SCENARIOS.split_at(4).0;
 
 /// The scenarios that run `mechi-control`.
-pub const POD_SCENARIOS: &[&str] = SCENARIOS.split_at(7).1;
+pub const POD_SCENARIOS: &[&str] = SCENARIOS.split_at(8).1;
 
 /// A row of the table.
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +112,7 @@ pub struct Figure {
 }
 
 /// All figures in the table's order.
-pub const FIGURES: [Figure; 24] = [
+pub const FIGURES: [Figure; 25] = [
     Figure { name: "reconcile", title: "reconciles of {N} objects, 1/s" },
     Figure { name: "reconcile_large", title: "reconciles of {10N} objects, 1/s" },
     Figure { name: "reconcile_loaded", title: "controller started to its first reconcile, {N} objects, ms" },
@@ -123,7 +124,8 @@ pub const FIGURES: [Figure; 24] = [
     Figure { name: "create", title: "typed client: objects created, 1/s" },
     Figure { name: "update", title: "typed client: objects updated and watched, 1/s" },
     Figure { name: "list", title: "typed client: objects listed, 1/s" },
-    Figure { name: "place", title: "jobs placed, of {10N}, 1/s" },
+    Figure { name: "place", title: "jobs placed, of {10N} equal ones, 1/s" },
+    Figure { name: "place_mixed", title: "jobs placed, of {10N} different ones, 1/s" },
     Figure { name: "collect", title: "dependents collected, of {10N}, 1/s" },
     Figure { name: "bound", title: "pods bound, 1/s" },
     Figure { name: "bound_all", title: "scheduler started to all pods bound, ms" },

@@ -24,6 +24,7 @@ const JOBS_PER_WORKER: usize = 20;
 #[derive(Clone, Serialize, Deserialize)]
 struct Job {
     cpus: i64,
+    input: usize,
 }
 resource!(Job, "jobs");
 
@@ -86,13 +87,18 @@ async fn write_all<F: Future<Output = Result<()>> + Send + 'static>(
     writers.join_all().await.into_iter().collect()
 }
 
-/// Places `count` jobs, each on the worker with the most room.
-pub(super) async fn place(servers: &Servers, count: usize) -> Result<Vec<Sample>> {
+/// Places `count` jobs, each on the worker with the most room. `input` gives each job's spec a number.
+pub(super) async fn place(
+    servers: &Servers,
+    name: &str,
+    count: usize,
+    input: fn(usize) -> usize,
+) -> Result<Vec<Sample>> {
     let kv = Etcd::new(connect(servers.endpoints()).await?);
     let jobs = format!("{PREFIX}jobs/");
     let worker = json!({"spec": Worker { cpus: JOBS_PER_WORKER as i64 }}).to_string();
     widget::fill(&kv, &format!("{PREFIX}workers/"), count.div_ceil(JOBS_PER_WORKER), |_| worker.clone()).await?;
-    widget::fill(&kv, &jobs, count, |_| json!({"spec": Job { cpus: 1 }}).to_string()).await?;
+    widget::fill(&kv, &jobs, count, |n| json!({"spec": Job { cpus: 1, input: input(n) }}).to_string()).await?;
 
     fn room(worker: &Object<Worker>, placed: &[Job]) -> i64 {
         worker.spec.cpus - placed.iter().map(|job| job.cpus).sum::<i64>()
@@ -104,7 +110,7 @@ pub(super) async fn place(servers: &Servers, count: usize) -> Result<Vec<Sample>
         WatchEvent::Delete { .. } => false,
     };
     let rate = rate_of(ControlPlane::new(PREFIX).scheduler(scheduler), kv, &jobs, count, is_placed).await?;
-    Ok(vec![sample("place", rate)])
+    Ok(vec![sample(name, rate)])
 }
 
 /// Removes the `count` dependents of a deleted owner.

@@ -5,7 +5,7 @@
 
 use super::limits::{SETTLE_MAX, WINDOW_MAX};
 use super::pods::connect;
-use super::scenario::{Setting, sample};
+use super::scenario::{Setting, check, sample};
 use super::widget::{self, Observer, PREFIX, Progress, Widget};
 use crate::process;
 use crate::scenario::Sample;
@@ -43,12 +43,11 @@ struct Stack<'a> {
     address: (&'static str, String),
     apiserver: Option<Server>,
     servers: &'a Servers,
-    observer: Observer,
 }
 
 impl<'a> Stack<'a> {
-    /// Stores `count` widgets, whose status says `observed`.
-    async fn open(setting: &'a Setting, servers: &'a Servers, count: usize, observed: u64) -> Result<Self> {
+    /// Stores `count` widgets, whose status says `observed`. Also returns a watch of them.
+    async fn open(setting: &'a Setting, servers: &'a Servers, count: usize, observed: u64) -> Result<(Self, Observer)> {
         let kv = Etcd::new(connect(servers.endpoints()).await?);
         let widget = json!({"spec": Widget::default(), "status": {"observed": observed}});
 
@@ -57,7 +56,7 @@ impl<'a> Stack<'a> {
             widget::fill(&kv, &prefix, count, |_| value.clone()).await?;
             let address = ("ENDPOINTS", servers.endpoints().join(","));
             let observer = Observer::new(&kv, &prefix).await?;
-            return Ok(Self { program: &setting.widgets, address, apiserver: None, servers, observer });
+            return Ok((Self { program: &setting.widgets, address, apiserver: None, servers }, observer));
         };
 
         let prefix = "/registry/bench.example/widgets/default/";
@@ -65,11 +64,10 @@ impl<'a> Stack<'a> {
         let (apiserver, kubeconfig) = start_apiserver(&kube_rs.apiserver, servers)?;
         let address = ("KUBECONFIG", kubeconfig.display().to_string());
         let observer = Observer::new(&kv, prefix).await?;
-        let stack = Self { program: &kube_rs.widgets, address, apiserver: Some(apiserver), servers, observer };
+        let stack = Self { program: &kube_rs.widgets, address, apiserver: Some(apiserver), servers };
 
-        let installed = stack.start(&["install"])?.finish().await;
-        installed.with_context(|| stack.apiserver.as_ref().map(Server::log_tail).unwrap_or_default())?;
-        Ok(stack)
+        stack.finish(stack.start(&["install"])?).await?;
+        Ok((stack, observer))
     }
 
     fn start(&self, words: &[&str]) -> Result<Program> {
@@ -87,6 +85,20 @@ impl<'a> Stack<'a> {
         let line = line.with_context(|| format!("the controller has not begun within {SETTLE_MAX:?}"))??;
         line.context("the controller has ended")??;
         Ok(controller)
+    }
+
+    /// Waits until a program has ended with success.
+    async fn finish(&self, mut program: Program) -> Result<()> {
+        let begun = Instant::now();
+        loop {
+            self.apiserver.iter().try_for_each(check)?;
+            match program.0.try_wait()? {
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => bail!("{} has ended with {status}", self.program.display()),
+                None => ensure!(begun.elapsed() < SETTLE_MAX, "a program has not ended within {SETTLE_MAX:?}"),
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
 
     /// The store's members, and kube-apiserver.
@@ -110,7 +122,7 @@ impl<'a> Stack<'a> {
 
 /// Reconciles `count` widgets that all need a write, or as many as [`WINDOW_MAX`] allows.
 pub(super) async fn throughput(setting: &Setting, servers: &Servers, name: &str, count: usize) -> Result<Vec<Sample>> {
-    let mut stack = Stack::open(setting, servers, count, 0).await?;
+    let (stack, mut observer) = Stack::open(setting, servers, count, 0).await?;
     let started = Instant::now();
     let mut controller = stack.load_controller().await?;
     let loaded = sample(&format!("{name}_loaded"), started.elapsed().as_secs_f64() * 1e3);
@@ -120,7 +132,7 @@ pub(super) async fn throughput(setting: &Setting, servers: &Servers, name: &str,
     let controller_clock = CpuClock::start(&[controller.0.id()])?;
     let begun = Progress { count: 0, at: Instant::now() };
     controller.release()?;
-    let (_, last) = stack.observer.count(count, WINDOW_MAX, |event| widget::observed(event) == Some(1)).await?;
+    let (_, last) = observer.count(count, WINDOW_MAX, |event| widget::observed(event) == Some(1)).await?;
     if last.count == count {
         // Each write causes one more reconcile, which belongs to its cost.
         stack.await_idle(&controller).await?;
@@ -134,7 +146,7 @@ pub(super) async fn throughput(setting: &Setting, servers: &Servers, name: &str,
 /// Changes some of `count` reconciled widgets in an open loop. A latency counts from the time at which a change was
 /// due, until the store's watch shows the controller's write.
 pub(super) async fn latency(setting: &Setting, servers: &Servers, name: &str, count: usize) -> Result<Vec<Sample>> {
-    let mut stack = Stack::open(setting, servers, count, 1).await?;
+    let (stack, mut observer) = Stack::open(setting, servers, count, 1).await?;
     let mut controller = stack.load_controller().await?;
     controller.release()?;
     stack.await_idle(&controller).await?;
@@ -146,7 +158,7 @@ pub(super) async fn latency(setting: &Setting, servers: &Servers, name: &str, co
     let mut latency_us_by_due = BTreeMap::new();
     let observe = async {
         while latency_us_by_due.len() < change_count {
-            let events = stack.observer.next().await?;
+            let events = observer.next().await?;
             let now_us = SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros() as u64;
             for due_us in events.iter().filter_map(widget::observed).filter(|serial| *serial > 1) {
                 latency_us_by_due.entry(due_us).or_insert(now_us.saturating_sub(due_us));
@@ -154,7 +166,7 @@ pub(super) async fn latency(setting: &Setting, servers: &Servers, name: &str, co
         }
         anyhow::Ok(())
     };
-    tokio::try_join!(observe, user.finish())?;
+    tokio::try_join!(observe, stack.finish(user))?;
 
     // The first changes also open connections.
     let mut latencies_us: Vec<u64> = latency_us_by_due.into_values().skip(change_count / 10).collect();
@@ -193,6 +205,7 @@ fn start_apiserver(program: &Path, servers: &Servers) -> Result<(Server, PathBuf
     let stores: Vec<String> = servers.cluster.members.iter().map(Server::client_url).collect();
 
     let mut server = Server::at(Kind::Etcd, &home, &[]);
+    server.name = "kube-apiserver".to_owned();
     server.program = Some(program.to_owned());
     let fixed = "--bind-address=127.0.0.1 --advertise-address=127.0.0.1 --endpoint-reconciler-type=none \
         --service-account-issuer=https://127.0.0.1 --service-cluster-ip-range=10.0.0.0/24 \
@@ -203,7 +216,7 @@ fn start_apiserver(program: &Path, servers: &Servers) -> Result<(Server, PathBuf
         format!("--tls-cert-file={certificate}"),
         format!("--tls-private-key-file={key}"),
         format!("--token-auth-file={tokens}"),
-        format!("--service-account-key-file={key}"),
+        format!("--service-account-key-file={certificate}"),
         format!("--service-account-signing-key-file={key}"),
     ];
     flags.extend(fixed.split(' ').map(str::to_owned));
@@ -229,19 +242,6 @@ impl Program {
     /// Lets a controller begin its first reconcile.
     fn release(&mut self) -> Result<()> {
         Ok(self.0.stdin.as_mut().context("its input is a pipe")?.write_all(b"\n")?)
-    }
-
-    /// Waits until the process has ended with success.
-    async fn finish(mut self) -> Result<()> {
-        let begun = Instant::now();
-        loop {
-            match self.0.try_wait()? {
-                Some(status) if status.success() => return Ok(()),
-                Some(status) => bail!("a program of the benchmark has ended with {status}"),
-                None => ensure!(begun.elapsed() < SETTLE_MAX, "a program has not ended within {SETTLE_MAX:?}"),
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
     }
 }
 

@@ -145,7 +145,8 @@ async fn one(setting: &Setting, name: &str, servers: &Servers) -> Result<Vec<Sam
         "react" => reconciles::latency(setting, servers, name, small).await,
         "react_large" => reconciles::latency(setting, servers, name, large).await,
         "client" => operations::client(servers, small).await,
-        "place" => operations::place(servers, large).await,
+        "place" => operations::place(servers, name, large, |_| 0).await,
+        "place_mixed" => operations::place(servers, name, large, |n| n).await,
         "collect" => operations::collect(servers, large).await,
         _ => with_pods(setting, name, servers).await,
     }
