@@ -108,7 +108,7 @@ impl<T: Resource> Performer<T> {
         let status = serde_json::from_value(status)?;
         step.update_named::<T>(entry.name(), |object| object.status = status)?;
 
-        let mut new: Document = step.current(&entry.id)?.expect("the step has not removed it");
+        let mut new: Document = step.current(&entry.id)?.expect("the step has not removed it").into_owned();
         new.effects.get_mut(&self.name).expect("the effect had an intent").done = true;
         Ok(step.put(&entry.id, Some(new))?)
     }

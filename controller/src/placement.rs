@@ -5,7 +5,8 @@
 //! placement if either has changed, so no worker is overbooked. The list is read without statuses, so a job's heartbeat
 //! refuses nothing.
 //!
-//! A job that fits nowhere is tried again only on the workers that have changed since.
+//! A job that fits nowhere is tried again only on the workers that have changed since. Jobs with equal specs that follow
+//! each other in a batch share one look at the workers.
 
 use crate::controller::{Controller, creates};
 use crate::error::Result;
@@ -16,12 +17,11 @@ use crate::object::{Desired, Object, Resource};
 use crate::snapshot::{Change, Snapshot};
 use crate::step::{Select, Step};
 use bytes::Bytes;
+use serde_json::Value;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Marks a job that needs no worker.
-const NEVER: u64 = u64::MAX;
 
 type Judge<J, W, R> = Arc<dyn Fn(&J, &Object<W>, &[J]) -> R + Send + Sync>;
 type Test<J> = Arc<dyn Fn(&Object<J>) -> bool + Send + Sync>;
@@ -56,6 +56,11 @@ impl<J: Resource, W: Resource> Scheduler<J, W> {
     #[must_use]
     pub fn until(self, is_finished: impl Fn(&Object<J>) -> bool + Send + Sync + 'static) -> Self {
         Self { is_finished: Arc::new(is_finished), ..self }
+    }
+
+    /// A worker's score for a job; `None` if the job does not fit.
+    fn points(&self, job: &J, (worker, placed): &Contents<J, W>) -> Option<i64> {
+        (self.fits)(job, worker, placed).then(|| self.score.as_ref().map_or(0, |score| score(job, worker, placed)))
     }
 }
 
@@ -105,6 +110,69 @@ struct Room<J, W: Resource> {
 
 type Contents<J, W> = (Arc<Object<W>>, Vec<J>);
 
+/// The workers that take jobs during one batch, and what was found out for the last job.
+struct Candidates<'a, J: Resource, W: Resource> {
+    scheduler: &'a Scheduler<J, W>,
+    /// By name, each with the time of its last change.
+    workers: Vec<(u64, &'a mut Contents<J, W>)>,
+    /// The positions of the workers that have changed after `since`.
+    changed: Vec<usize>,
+    since: Option<u64>,
+    /// The positions of the changed workers that fit a job with this `spec`, with their points.
+    fitting: Vec<(usize, i64)>,
+    spec: Option<&'a Value>,
+    fit_count: usize,
+}
+
+impl<'a, J: Resource, W: Resource> Candidates<'a, J, W> {
+    fn new(scheduler: &'a Scheduler<J, W>, rooms: impl Iterator<Item = &'a mut Room<J, W>>) -> Self {
+        let workers = rooms.filter_map(|room| Some((room.changed_at, room.contents.as_mut()?))).collect();
+        Self { scheduler, workers, changed: Vec::new(), since: None, fitting: Vec::new(), spec: None, fit_count: 0 }
+    }
+
+    /// Adds a job to the best of the workers that have changed after `since`, and returns that worker. `spec` is the
+    /// job as it is stored.
+    fn place(&mut self, job: &J, spec: &'a Value, since: u64) -> Option<&Object<W>> {
+        if self.since != Some(since) {
+            self.changed = (0..self.workers.len()).filter(|position| self.workers[*position].0 > since).collect();
+            (self.since, self.spec) = (Some(since), None);
+        }
+        if self.spec != Some(spec) {
+            self.judge_all(job);
+            self.spec = Some(spec);
+        }
+
+        // Of equal ones, this finds the first.
+        let (rank, &(position, _)) = self.fitting.iter().enumerate().min_by_key(|(_, (_, points))| Reverse(*points))?;
+        let contents = &mut *self.workers[position].1;
+        contents.1.push(job.clone());
+
+        self.fit_count += 1;
+        match self.scheduler.points(job, contents) {
+            Some(points) => self.fitting[rank].1 = points,
+            None => drop(self.fitting.remove(rank)),
+        }
+        if self.fitting.is_empty() {
+            // Without scores, the workers after the first fitting one were not judged.
+            self.spec = None;
+        }
+        Some(&contents.0)
+    }
+
+    fn judge_all(&mut self, job: &J) {
+        self.fitting.clear();
+        for &position in &self.changed {
+            self.fit_count += 1;
+            let Some(points) = self.scheduler.points(job, self.workers[position].1) else { continue };
+
+            self.fitting.push((position, points));
+            if self.scheduler.score.is_none() {
+                break;
+            }
+        }
+    }
+}
+
 impl<J: Resource, W: Resource> Placer<J, W> {
     pub(crate) fn new(scheduler: Scheduler<J, W>) -> Self {
         Self { scheduler, clock: 0, waiting: BTreeMap::new(), workers: BTreeMap::new() }
@@ -135,43 +203,27 @@ impl<J: Resource, W: Resource> Placer<J, W> {
         outcome
     }
 
-    /// Places the waiting jobs until the transaction is full. Adds the workers that it has chosen to `chosen`.
-    fn place(&mut self, step: &mut Step<'_>, chosen: &mut Vec<String>) -> Result {
-        let Scheduler { label, fits, score, is_finished } = &self.scheduler;
+    /// Places the waiting jobs until the transaction is full. Adds the workers that it has chosen to `chosen`, and the
+    /// jobs that need no worker to `ended`.
+    fn place(&mut self, step: &mut Step<'_>, chosen: &mut Vec<String>, ended: &mut Vec<(Revision, Id)>) -> Result {
+        let Scheduler { label, is_finished, .. } = &self.scheduler;
         let newest_change = self.workers.values().map(|room| room.changed_at).max().unwrap_or(0);
-        let mut fit_count = 0;
+        let mut candidates = Candidates::new(&self.scheduler, self.workers.values_mut());
 
-        for ((_, id), tried_at) in self.waiting.iter_mut().filter(|(_, tried_at)| **tried_at < newest_change) {
-            if fit_count >= FITS_MAX {
+        for (key @ (_, id), tried_at) in self.waiting.iter_mut().filter(|(_, tried_at)| **tried_at < newest_change) {
+            if candidates.fit_count >= FITS_MAX {
                 step.again_after(Duration::ZERO);
                 break;
             }
 
             // The releaser reports a job that cannot be read.
-            let job = step.snapshot.entry(id).expect("a waiting job exists").object::<J>().ok();
-            let Some(job) = job.filter(|job| !job.is_deleting && !is_finished(job)) else {
-                *tried_at = NEVER;
+            let entry = step.snapshot.entry(id).expect("a waiting job exists");
+            let Some(job) = entry.object::<J>().ok().filter(|job| !job.is_deleting && !is_finished(job)) else {
+                ended.push(key.clone());
                 continue;
             };
 
-            let mut best: Option<(i64, &mut Contents<J, W>)> = None;
-            let changed = self.workers.values_mut().filter(|room| room.changed_at > *tried_at);
-            for contents in changed.filter_map(|room| room.contents.as_mut()) {
-                fit_count += 1;
-                let (worker, placed) = &*contents;
-                if !fits(&job.spec, worker, placed) {
-                    continue;
-                }
-                let points = score.as_ref().map_or(0, |score| score(&job.spec, worker, placed));
-                if best.as_ref().is_none_or(|(most, _)| points > *most) {
-                    best = Some((points, contents));
-                }
-                if score.is_none() {
-                    break;
-                }
-            }
-
-            let Some((_, (worker, placed))) = best else {
+            let Some(worker) = candidates.place(&job.spec, &entry.document()?.spec, *tried_at) else {
                 *tried_at = self.clock;
                 continue;
             };
@@ -180,7 +232,6 @@ impl<J: Resource, W: Resource> Placer<J, W> {
                 step.get::<W>(&worker.name)?;
                 let _: Vec<Arc<Desired<J>>> = step.desired(Select::Label(label, &worker.name))?;
             }
-            placed.push(job.spec.clone());
             step.update(&job, |job| drop(job.labels.insert(label.clone(), worker.name.clone())))?;
             step.checkpoint()?;
         }
@@ -229,10 +280,12 @@ impl<J: Resource, W: Resource> Controller for Placer<J, W> {
 
     fn reconcile(&mut self, step: &mut Step<'_>, _: &str, _: Option<Bytes>) -> Result {
         let loaded = self.load(step.snapshot);
-        let mut chosen = Vec::new();
-        let placed = self.place(step, &mut chosen);
+        let (mut chosen, mut ended) = (Vec::new(), Vec::new());
+        let placed = self.place(step, &mut chosen, &mut ended);
 
-        self.waiting.retain(|_, tried_at| *tried_at != NEVER);
+        for key in &ended {
+            self.waiting.remove(key);
+        }
 
         // The transaction may be refused, and the room that it would have taken is then free for other jobs.
         for worker in &chosen {

@@ -10,7 +10,7 @@ use crate::layout::{self, Id, LEADER, List};
 use crate::object::{Desired, Object, Resource};
 use mechi_runtime::reflector::ReflectorCache;
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
 /// A stored object, which is parsed as a type when it is first read.
@@ -83,7 +83,7 @@ impl Change {
     }
 }
 
-/// All keys of a control plane.
+/// All keys of a control plane. What leaves a hash map is sorted, so that a simulation can be repeated.
 #[derive(Default)]
 pub(crate) struct Snapshot {
     prefix: String,
@@ -91,11 +91,11 @@ pub(crate) struct Snapshot {
     election_path: String,
     cluster_id: u64,
     at: Revision,
-    objects: BTreeMap<Id, Arc<Entry>>,
-    lists: BTreeMap<List, BTreeMap<Id, Arc<Entry>>>,
+    objects: HashMap<Id, Arc<Entry>>,
+    lists: HashMap<List, BTreeMap<Id, Arc<Entry>>>,
     unreadable: BTreeSet<Id>,
     /// The revision of each stamp, by its path.
-    stamps: BTreeMap<String, Revision>,
+    stamps: HashMap<String, Revision>,
     election: Option<KeyValue>,
 }
 
@@ -113,7 +113,9 @@ impl Snapshot {
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
-        self.objects.values()
+        let mut entries: Vec<&Arc<Entry>> = self.objects.values().collect();
+        entries.sort_by_cached_key(|entry| &*entry.id);
+        entries.into_iter()
     }
 
     /// The members of a list, ordered by kind and name.
@@ -136,7 +138,7 @@ impl Snapshot {
     }
 
     pub(crate) fn stamp_paths(&self) -> impl Iterator<Item = &str> {
-        self.stamps.keys().map(String::as_str)
+        self.stamps.keys().map(String::as_str).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// Sets or removes a key, and returns the change if it is an object's. Keys of no known shape are left alone.

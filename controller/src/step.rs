@@ -11,6 +11,7 @@ use crate::snapshot::{Entry, Snapshot, unreadable};
 use bytes::Bytes;
 use mechi_runtime::host::{Effect, Moment};
 use mechi_runtime::reflector::ReflectorCache as _;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -238,12 +239,12 @@ impl<'a> Step<'a> {
     ///
     /// A member of a guarded list needs no guard of its own. Otherwise a loop over a long list would fill the
     /// transaction with the objects that are already as they should be.
-    pub(crate) fn current(&mut self, id: &str) -> Result<Option<Document>, Error> {
+    pub(crate) fn current(&mut self, id: &str) -> Result<Option<Cow<'a, Document>>, Error> {
         if let Some(written) = self.written.get(id) {
-            return Ok(written.clone());
+            return Ok(written.clone().map(Cow::Owned));
         }
         let entry = if self.guarded_list_of(id).is_some() { self.snapshot.entry(id) } else { self.read(id) };
-        entry.map(|entry| entry.document.clone()).transpose()
+        entry.map(|entry| entry.document().map(Cow::Borrowed)).transpose()
     }
 
     pub(crate) fn update_named<T: Resource>(
@@ -262,14 +263,14 @@ impl<'a> Step<'a> {
         }
         let new = Document::of(&object).map_err(|error| unwritable(&id, &error))?;
 
-        let edited = stored.edited(&old, new);
-        if edited == stored {
+        let edited = (new != old).then(|| stored.edited(&old, new));
+        let Some(edited) = edited.filter(|edited| *edited != *stored) else {
             // That nothing changes may depend on the status.
             if let Some(list) = self.guarded_list_of(&id) {
                 self.guard_stamp(&format!("{STATUS}{list}"));
             }
             return Ok(());
-        }
+        };
         self.put_readable::<T>(&id, edited)
     }
 
@@ -294,7 +295,7 @@ impl<'a> Step<'a> {
         // If this step creates a dependent, the dependent is collected afterwards like any other without an owner.
         let may_have_dependents = self.guard_list(&layout::of_owner(id));
         if may_have_dependents || !document.finalizers.is_empty() {
-            return self.put(id, Some(Document { deleting: true, ..document }));
+            return self.put(id, Some(Document { deleting: true, ..document.into_owned() }));
         }
         self.put(id, None)
     }

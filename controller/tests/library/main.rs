@@ -6,6 +6,7 @@ mod shop;
 mod simulated;
 mod planted;
 mod stored;
+mod placed;
 
 /// The example is compiled, and its test runs.
 #[test]

@@ -75,7 +75,7 @@ impl Attempt<'_> {
             return self.try_preemption(&profile, &constraints, &obstacles);
         }
 
-        match self.best_node(&profile, feasible) {
+        match self.best_node(&profile, &feasible) {
             Some(node) => self.place(node, profile, &constraints.volumes, spans_nodes),
             None => self.postpone(),
         }
@@ -98,17 +98,9 @@ impl Attempt<'_> {
     }
 
     /// The best of the feasible nodes; `None` if the pod has to wait for a transaction in flight to that node.
-    fn best_node(&mut self, profile: &Profile, mut nodes: Vec<NodeIndex>) -> Option<NodeIndex> {
-        let points = preferences::points(self.cache, &self.pending.pod, profile, &nodes);
-        let table = &self.cache.table;
-
-        // A node is idle if no transaction is in flight to it. A pod without preferences takes the best idle node. A
-        // pod with preferences waits until its best node is idle, so that its placement does not depend on response
-        // times.
-        if points.is_empty() {
-            nodes.retain(|&node| table.is_idle(node));
-        }
-        table.pick(&nodes, &points, &profile.needs, self.pending.seed()).filter(|&node| table.is_idle(node))
+    fn best_node(&mut self, profile: &Profile, nodes: &[NodeIndex]) -> Option<NodeIndex> {
+        let points = preferences::points(self.cache, &self.pending.pod, profile, nodes);
+        self.cache.table.pick(nodes, &points, &profile.needs, self.pending.seed())
     }
 
     /// Binds the pod, or nominates it while its volumes are provisioned.

@@ -2,7 +2,7 @@
 //!
 //! Every placement scans all nodes. To keep that fast with thousands of them, the few numbers that a scan reads are
 //! copied into columns, and the checks of labels and taints are done in one *survey* of the nodes, which is reused for
-//! all pods with the same constraints.
+//! all pods with the same constraints. The nodes' scores are kept as long as the pods ask for the same CPU and memory.
 //!
 //! # Invariants
 //!
@@ -170,7 +170,6 @@ impl Table {
         let Some(index) = self.indexes.remove(name) else { return };
         self.rows[index.position()] = None;
         self.vacant.push(index);
-        self.columns.free_pods[index.position()] = 0;
         self.surveys = Surveys::default();
     }
 
@@ -202,8 +201,7 @@ impl Table {
     /// The best idle node for a pod by resources alone: the one with the largest and most balanced free share. A hash
     /// of `seed` and the node decides between equals.
     pub fn best(&mut self, spec: &PodSpec, needs: &Needs, seed: u64) -> Option<NodeIndex> {
-        let mut nodes = self.feasible(spec, needs);
-        nodes.retain(|&node| self.is_idle(node));
+        let nodes = self.feasible(spec, needs);
         self.pick(&nodes, &[], needs, seed)
     }
 
@@ -216,41 +214,49 @@ impl Table {
         }
 
         let suitability = self.suitability(spec);
-        // The columns have only the resources that most pods ask for.
-        let needs_more_than_columns =
-            needs.amounts.storage != 0 || needs.amounts.others.is_some() || !needs.ports.is_empty();
+        self.columns.score_for(&needs.amounts);
 
         let mut nodes = Vec::with_capacity(self.rows.len());
-        for (number, &is_allowed) in (0..).zip(&suitability.is_allowed) {
-            let node = NodeIndex(number);
-            let is_candidate = is_allowed && self.columns.has_room(node, &needs.amounts);
-            if is_candidate && (!needs_more_than_columns || self.row(node).room.fits(needs)) {
-                nodes.push(node);
+        for (number, (&is_allowed, score)) in (0..).zip(suitability.is_allowed.iter().zip(&self.columns.score)) {
+            if is_allowed && score.is_some() {
+                nodes.push(NodeIndex(number));
             }
+        }
+
+        // The columns have only the resources that most pods ask for.
+        if needs.amounts.storage != 0 || needs.amounts.others.is_some() || !needs.ports.is_empty() {
+            nodes.retain(|&node| self.row(node).room.fits(needs));
         }
         nodes
     }
 
-    /// The best of these nodes, as in [`Table::best`]. `points` is empty, or contains extra points for each node.
-    pub(super) fn pick(&self, nodes: &[NodeIndex], points: &[i64], needs: &Needs, seed: u64) -> Option<NodeIndex> {
+    /// The best of these feasible nodes, as in [`Table::best`]. `points` is empty, or contains extra points for each
+    /// node.
+    ///
+    /// Without points, it is the best idle node. With points, it is `None` until the best node is idle, so that the
+    /// placement does not depend on response times.
+    pub(super) fn pick(&mut self, nodes: &[NodeIndex], points: &[i64], needs: &Needs, seed: u64) -> Option<NodeIndex> {
         assert!(points.is_empty() || points.len() == nodes.len(), "each node has its points");
-        let (cpu, memory) = needs.amounts.weight();
+        if let [only] = *nodes {
+            return self.is_idle(only).then_some(only);
+        }
+        self.columns.score_for(&needs.amounts);
 
-        let mut best: Option<(Rank, NodeIndex)> = None;
+        // The rank is one number, so that the loop has no branch that depends on a node, except for a new best one.
+        // From the highest bits down it has the score, whether the node is idle, and a tie-breaker.
+        let mut best = (0, *nodes.first()?);
         for (position, &node) in nodes.iter().enumerate() {
-            let score = self.columns.resource_score(node, cpu, memory) + points.get(position).copied().unwrap_or(0);
-            // Most nodes lose on their score alone, so skip computing their tie-breaker.
-            if best.is_some_and(|(best_rank, _)| score < best_rank.score) {
-                continue;
-            }
+            let is_idle = u64::from(self.is_idle(node));
+            let resource_score = u64::from(self.columns.score[node.position()].unwrap_or(0));
+            let score = points.get(position).map_or(resource_score * is_idle, |points| resource_score + *points as u64);
 
             let tie_breaker = mix(seed ^ self.columns.seed[node.position()]);
-            let rank = Rank { score, is_idle: self.is_idle(node), tie_breaker };
-            if best.is_none_or(|(best_rank, _)| rank > best_rank) {
-                best = Some((rank, node));
+            let rank = (u128::from(2 * score + is_idle) << 64) | u128::from(tie_breaker);
+            if rank > best.0 {
+                best = (rank, node);
             }
         }
-        best.map(|(_, node)| node)
+        self.is_idle(best.1).then_some(best.1)
     }
 
     /// Why a pod fits on no node, with the number of nodes for each reason.
@@ -265,14 +271,6 @@ impl Table {
     }
 }
 
-/// How well a node suits a pod. The fields are compared in order, and the highest rank wins.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    score: i64,
-    is_idle: bool,
-    tie_breaker: u64,
-}
-
 /// The numbers that a scan reads, each by node index.
 #[derive(Clone, Debug, Default)]
 struct Columns {
@@ -285,6 +283,9 @@ struct Columns {
     is_idle: Vec<bool>,
     /// A hash of the node's creation revision, used to break ties.
     seed: Vec<u64>,
+    /// The score for a pod that requests `scored`; `None` if the node has no room for it.
+    score: Vec<Option<u8>>,
+    scored: Amounts,
 }
 
 impl Columns {
@@ -297,6 +298,7 @@ impl Columns {
         self.memory_percentage.push(Percentage::default());
         self.is_idle.push(false);
         self.seed.push(0);
+        self.score.push(None);
     }
 
     fn copy_from(&mut self, node: NodeIndex, row: &Row) {
@@ -310,6 +312,24 @@ impl Columns {
         self.memory_percentage[position] = Percentage::of_whole(row.room.allocatable.memory);
         self.is_idle[position] = row.version.is_some();
         self.seed[position] = mix(row.node.created as u64);
+        self.rescore(node);
+    }
+
+    /// Makes the scores those for a pod with these requests.
+    fn score_for(&mut self, needed: &Amounts) {
+        if (self.scored.cpu, self.scored.memory) == (needed.cpu, needed.memory) {
+            return;
+        }
+
+        self.scored = needed.clone();
+        for number in 0..self.score.len() as u32 {
+            self.rescore(NodeIndex(number));
+        }
+    }
+
+    fn rescore(&mut self, node: NodeIndex) {
+        let (cpu, memory) = self.scored.weight();
+        self.score[node.position()] = self.has_room(node, &self.scored).then(|| self.resource_score(node, cpu, memory));
     }
 
     /// Whether a node has room for another pod, and for its CPU and memory. A request of 0 fits even on a node that is
@@ -323,14 +343,14 @@ impl Columns {
 
     /// Scores what would stay free on a node, with up to 200 points: Kubernetes' `LeastAllocated` plus its
     /// `BalancedAllocation`.
-    fn resource_score(&self, node: NodeIndex, cpu: i64, memory: i64) -> i64 {
+    fn resource_score(&self, node: NodeIndex, cpu: i64, memory: i64) -> u8 {
         let position = node.position();
         let cpu_percent = self.cpu_percentage[position].of(self.free_cpu[position] - cpu);
         let memory_percent = self.memory_percentage[position].of(self.free_memory[position] - memory);
 
         let least_allocated = (cpu_percent + memory_percent) / 2;
         let balanced = 100 - cpu_percent.abs_diff(memory_percent).min(100) / 2;
-        (least_allocated + balanced) as i64
+        u8::try_from(least_allocated + balanced).unwrap_or(u8::MAX)
     }
 }
 

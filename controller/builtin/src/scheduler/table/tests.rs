@@ -83,6 +83,24 @@ fn a_node_with_an_unknown_version_gets_no_pod() {
 }
 
 #[test]
+fn kept_scores_choose_as_new_ones_do() {
+    let nodes: Vec<_> = (1..=6).map(|n| node(&format!("n{n}"), n, &n.to_string(), "4Gi", 5)).collect();
+    let (mut kept, mut rescored) = (table(&nodes), table(&nodes));
+    let (pod, other) = (spec("500m", "512Mi"), spec("1", "1Mi"));
+
+    for seed in 0..40 {
+        if seed == 10 {
+            for table in [&mut kept, &mut rescored] {
+                table.leave("n6");
+                table.enter(node("n1", 1, "8", "8Gi", 9));
+            }
+        }
+        rescored.best(&other, &Needs::of(&other), seed);
+        assert_eq!(put(&mut kept, &pod, seed), put(&mut rescored, &pod, seed));
+    }
+}
+
+#[test]
 fn placements_are_feasible_optimal_and_independent_of_node_order() {
     use proptest::prelude::*;
     let nodes = proptest::collection::vec((1..8_i64, 1..8_i64, 1..6_u32), 1..12);
