@@ -3,24 +3,28 @@
 use crate::collector::{Collector, Sweeper};
 use crate::controller::Controller;
 use crate::error::{Error, Result};
-use crate::kv::{self, Guard, KeyValue, Outcome, Revision};
-use crate::layout::{self, LEADER};
-use crate::limits::{EFFECTS_MAX, RECONCILES_MAX};
+use crate::kv::{self, KeyValue, Outcome, Revision};
+use crate::layout::{self, Id, LEADER};
+use crate::limits::EFFECTS_MAX;
 use crate::queue::Priority;
 use crate::record::Draft;
 use crate::snapshot::{Change, Snapshot};
 use crate::step::Step;
-use crate::work::{Task, Work};
 use bytes::Bytes;
 use mechi_runtime::host::{Effect, Moment};
+use mechi_runtime::limits::RECONCILES_MAX;
 use mechi_runtime::metrics::Metrics;
 use mechi_runtime::reflector::ReflectorCache as _;
 use mechi_runtime::role::{Next, Role, TxnRequest};
+use mechi_runtime::work::{Fate, Topic, Work};
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
+
+/// The number of a controller, and a subject of it.
+type Task = (usize, Id);
 
 pub(crate) type NewController = Arc<dyn Fn() -> Box<dyn Controller> + Send + Sync>;
 
@@ -35,7 +39,7 @@ pub(crate) enum Report {
 }
 
 /// Receives the name of a controller, its subject, and a report.
-pub(crate) type Observer = Box<dyn Fn(&str, &str, Report) + Send>;
+pub(crate) type Observer = Arc<dyn Fn(&str, &str, Report) + Send + Sync>;
 
 pub(crate) struct Leader {
     prefix: String,
@@ -55,7 +59,7 @@ struct Term {
     /// Added to the ids of flights.
     first_id: u64,
     controllers: Vec<Box<dyn Controller>>,
-    work: Work,
+    work: Work<Task>,
     waiting_effects: VecDeque<(Task, Effect)>,
     /// The results of effects, until their tasks have written them.
     performed: BTreeMap<Task, Bytes>,
@@ -136,11 +140,9 @@ impl Leader {
         self.metrics.observe("mechi_control_reconcile_duration_seconds", &labels, started.elapsed().as_secs_f64());
 
         // A task whose subject is gone is discovered again if the subject returns.
-        let mut reads = std::mem::take(&mut step.record.triggers);
-        if reads.len() == 1 && snapshot.entry(subject).is_none() {
-            reads.clear();
-        }
-        term.work.set_reads(&task, reads);
+        let reads = &step.record.triggers;
+        let is_gone = reads.len() == 1 && snapshot.entry(subject).is_none();
+        term.work.set_reads(&task, reads.iter().filter(|_| !is_gone).map(|path| Topic::of(path.as_str())).collect());
 
         let draft = match outcome {
             Ok(result) => finish(&mut step, result).map_err(|error| Report::Failed(error.to_string())),
@@ -163,7 +165,7 @@ impl Leader {
                 }
                 None => term.work.done(&task),
             }
-        } else if term.work.board(task.clone(), &draft) {
+        } else if term.work.board(task.clone(), draft.txn(&self.prefix)) {
             (self.observer)(controller.name(), subject, Report::Planned(snapshot.at()));
         }
     }
@@ -203,7 +205,7 @@ impl Role for Leader {
         Snapshot::new(&self.prefix, &self.name)
     }
 
-    fn election(cache: &Snapshot) -> Option<&KeyValue> {
+    fn election<'a>(cache: &'a Snapshot, _: &str) -> Option<&'a KeyValue> {
         cache.election()
     }
 
@@ -221,9 +223,9 @@ impl Role for Leader {
 
             // The lists follow from the change, not from the stamps, which other programs do not touch.
             let [old, new] = change.documents();
-            work.changed(&change.id);
+            work.changed(Topic::of(&*change.id), Priority::Change);
             for stamp in layout::stamps(&change.id, old, new) {
-                work.changed(&stamp);
+                work.changed(Topic::of(stamp.as_str()), Priority::Change);
             }
         }
         work.reached(snapshot.at());
@@ -248,12 +250,11 @@ impl Role for Leader {
             }
 
             term.work.close();
-            let Some((id, draft)) = term.work.depart() else {
+            let Some((id, txn)) = term.work.depart() else {
                 term.run_count = 0;
                 return None;
             };
-            let (id, txn, token) = (term.first_id + id, draft.txn(&self.prefix), term.token);
-            return Some((id, txn.guard(Guard::Fence { key: self.election_key().into(), token })));
+            return Some((term.first_id + id, txn));
         }
     }
 
@@ -266,10 +267,14 @@ impl Role for Leader {
     ) -> Next {
         let Some(term) = self.term.as_mut().filter(|term| *id >= term.first_id) else { return Next::Nothing };
 
-        for ((number, subject), stale) in term.work.answered(id - term.first_id, &result, now.ms) {
+        for ((number, subject), fate) in term.work.answered(id - term.first_id, &result, now.ms) {
+            let why = match fate {
+                Fate::Committed | Fate::Bystander => continue,
+                Fate::Stale(_) => "conflict",
+                Fate::Failed => "unanswered",
+            };
             let controller = term.controllers[number].name();
-            let why = if stale.is_some() { "conflict" } else { "unanswered" };
-            tracing::debug!(controller, ?subject, ?stale, why, "a reconcile was not committed");
+            tracing::debug!(controller, ?subject, ?fate, "a reconcile was not committed");
             self.metrics.add("mechi_control_reconcile_errors_total", &[("controller", controller), ("why", why)], 1.0);
         }
         term.work.reached(snapshot.at());
@@ -300,8 +305,7 @@ impl Role for Leader {
     }
 
     fn due_ms(&self) -> Option<u64> {
-        let work = &self.term.as_ref().filter(|term| term.work.has_room())?.work;
-        if work.queue.ready() > 0 { Some(0) } else { work.queue.next_due_ms() }
+        self.term.as_ref()?.work.due_ms()
     }
 
     fn measure(&self, metrics: &Metrics) {

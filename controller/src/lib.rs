@@ -81,7 +81,6 @@ mod effect;
 mod placement;
 
 // What runs them.
-mod work;
 mod leader;
 mod plane;
 mod objects;

@@ -16,15 +16,6 @@ pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Attempts of [`Objects`](crate::Objects) to write an object that others keep changing.
 pub const CONFLICTS_MAX: usize = 64;
 
-/// Transactions of a leader that are in flight, or that its cache does not show yet.
-pub(crate) const FLIGHTS_MAX: usize = 16;
-
-/// Reconciles that wait for a transaction in flight. No others begin while there are so many.
-pub(crate) const BLOCKED_MAX: usize = 256;
-
-/// Reconciles in a row, so that the lease is renewed in time.
-pub(crate) const RECONCILES_MAX: usize = 1_000;
-
 /// Effects that a leader runs at a time; further ones wait.
 pub const EFFECTS_MAX: usize = 64;
 
@@ -43,10 +34,7 @@ pub(crate) const SETTLE_REVISIONS_MAX: i64 = 5_000;
 /// Runs with which a simulation looks for the fewest faults that cause a failure.
 pub(crate) const SHRINK_RUNS_MAX: usize = 200;
 
-/// Lines of the story of a failure. The last ones are kept.
-pub(crate) const STORY_LINES_MAX: usize = 2_000;
-
-/// Lines of that story that are printed, unless the seed was chosen.
+/// Lines of the story of a failure that are printed, unless the seed was chosen.
 pub(crate) const STORY_SHOWN_MAX: usize = 24;
 
 /// Characters of an object in that story.

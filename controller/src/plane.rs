@@ -165,7 +165,7 @@ impl ControlPlane {
         };
 
         let identity = format!("{}-{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id());
-        let (leader, elector) = self.replica(&identity, metrics.clone(), Box::new(|_, _, _| {}));
+        let (leader, elector) = self.replica(&identity, metrics.clone(), Arc::new(|_, _, _| {}));
         replica::run(store, Machine::default(), leader, elector, metrics, stop).await;
 
         if let Some(server) = server {

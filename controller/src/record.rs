@@ -8,6 +8,7 @@ use crate::kv::{Guard, Revision, Txn, Write};
 use crate::layout;
 use crate::limits::{NAME_BYTES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 use bytes::Bytes;
+use mechi_runtime::limits::FENCE_BYTES_MAX;
 use std::collections::BTreeMap;
 
 /// The size of a guard or a write in a request, without its path and value. It has room for the prefix, which a guard
@@ -39,28 +40,13 @@ impl Draft {
         }
     }
 
-    /// Whether both together fit into a transaction, beside the leader's fence.
-    pub(crate) fn fits_with(&self, other: &Self) -> bool {
-        let new_write_count = other.writes.keys().filter(|path| !self.writes.contains_key(*path)).count();
-        self.guards.len() + other.guards.len() < TXN_OPERATIONS_MAX
-            && self.writes.len() + new_write_count <= TXN_OPERATIONS_MAX
-            && self.bytes + other.bytes + OVERHEAD_BYTES <= TXN_BYTES_MAX
-    }
-
-    pub(crate) fn check_size(&self) -> Result<(), Error> {
-        if self.fits_with(&Self::default()) {
+    /// Checks that it fits into a transaction, beside the leader's fence.
+    fn check_size(&self) -> Result<(), Error> {
+        let (guards, writes, bytes) = (self.guards.len() + 1, self.writes.len(), self.bytes + FENCE_BYTES_MAX);
+        if guards.max(writes) <= TXN_OPERATIONS_MAX && bytes <= TXN_BYTES_MAX {
             return Ok(());
         }
-        Err(Error::TooLarge { guards: self.guards.len() + 1, writes: self.writes.len(), bytes: self.bytes })
-    }
-
-    pub(crate) fn add(&mut self, other: &Self) {
-        for (path, revision) in &other.guards {
-            self.guard(path, *revision);
-        }
-        for (path, value) in &other.writes {
-            self.write(path, value.clone());
-        }
+        Err(Error::TooLarge { guards, writes, bytes })
     }
 
     pub(crate) fn txn(&self, prefix: &str) -> Txn {

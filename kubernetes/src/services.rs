@@ -3,13 +3,12 @@
 use crate::VERSION;
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
-use mechi_plane::controllers::Controllers;
 use mechi_plane::election::Election;
 use mechi_plane::events::Events;
 use mechi_plane::journal::Journal;
 use mechi_plane::limits::NODES_MAX;
 use mechi_plane::metrics::Metrics;
-use mechi_plane::scheduler::Scheduler;
+use mechi_plane::replica::{Controllers, Scheduler};
 use mechi_plane::selection::{SCHEDULER, Selection};
 use mechi_plane::shape::NodeShape;
 use mechi_plane::store::Store;
@@ -93,12 +92,12 @@ impl RunArguments {
         if roles.contains(&RoleName::Scheduler) && selection.has(SCHEDULER) {
             let role_metrics = metrics.clone();
             let events = events.clone();
-            let role = move || Scheduler::new(role_metrics.clone()).auditing(audit_queues).reporting(events.clone());
+            let role = move || Scheduler::new(events.sink(), role_metrics.clone()).auditing(audit_queues);
             tasks.spawn(replica::run(store.open()?, role, identity.clone(), election, metrics.clone(), stop.clone()));
         }
         if roles.contains(&RoleName::Controllers) {
             let role_metrics = metrics.clone();
-            let role = move || Controllers::new(role_metrics.clone()).only(&selection).reporting(events.clone());
+            let role = move || Controllers::new(selection.reconcilers(), events.sink(), role_metrics.clone());
             tasks.spawn(replica::run(store.open()?, role, identity, election, metrics, stop.clone()));
         }
         ensure!(!tasks.is_empty(), "--controllers leaves out the scheduler, which is the only role");

@@ -1,6 +1,6 @@
 //! The controllers and the scheduler, with the simulated nodes and the auditor that test them.
 //!
-//! Nothing here does I/O or reads a clock: each part reads a cache, and returns transactions.
+//! Nothing here does I/O, and no decision reads a clock: each part reads a cache, and returns transactions.
 //!
 //! | module | job |
 //! | --- | --- |

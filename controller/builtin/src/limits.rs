@@ -1,10 +1,17 @@
 //! The bounds that only the controllers and the scheduler keep to. The public ones are in `mechi_model::limits`.
 
-/// Bytes that a transaction leaves free in case the status of the reconciled object grows.
-pub(crate) const STATUS_BYTES_MAX: usize = 8 << 10;
+/// Bytes that a transaction leaves free for the guards of recorded reads, and in case the status of the reconciled
+/// object grows.
+pub(crate) const RESERVED_BYTES: usize = 24 << 10;
+
+/// The wait before a reconcile that has panicked, or has not fitted into a transaction, is repeated.
+pub(crate) const FAILED_RETRY_MS: u64 = 1_000;
 
 /// Interval at which a controller tries again to create an object that was refused.
 pub(crate) const CREATE_RETRY_MS: u64 = 5_000;
+
+/// The most unparsable objects that the controllers log by name at once. The rest are only counted.
+pub(crate) const UNREADABLE_NAMED_MAX: usize = 10;
 
 /// Seconds that a Job waits after a failed pod. The wait doubles with each further failure.
 pub(crate) const JOB_BACKOFF_SECONDS: i64 = 10;
@@ -28,9 +35,6 @@ pub(crate) const PLACEMENT_TERMS_MAX: usize = 100;
 
 /// Lease objects that a fleet renews in a second; a larger fleet renews each less often.
 pub(crate) const NODE_LEASE_RENEWALS_PER_SECOND_MAX: usize = 3;
-
-/// The interval at which a controller polls when it waits on a finalizer, if no watched change would wake it.
-pub(crate) const FINALIZER_RECHECK_MS: u64 = 250;
 
 /// For how many seconds a pod in a disruption budget's `disruptedPods` counts as evicted while its deletion has not
 /// been seen.

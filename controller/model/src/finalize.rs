@@ -45,7 +45,7 @@ pub fn has_resources(cache: &Cache, crd: &ObjectKey) -> bool {
 
 /// Builds the transaction that deletes the next batch of a CRD's custom resources.
 pub fn delete_resources(cache: &Cache, crd: &ObjectKey, now: Now) -> Option<Txn> {
-    let resources = cache.keys_of(crd.name()).filter_map(|key| Some((key, cache.any(key)?)));
+    let resources = cache.of_resource(crd.name());
     delete_all(resources, "", now)
 }
 

@@ -290,7 +290,7 @@ pub fn brake(zone: &str) -> String {
 }
 
 /// A coordination key. It holds the control plane's own state, rather than a Kubernetes object.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Coord {
     /// A component's election.
     Election(String),

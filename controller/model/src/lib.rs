@@ -7,7 +7,7 @@
 //! | `limits` | every bound |
 //! | `json`, `types` | an object as JSON, and as a struct |
 //! | `digest`, `identity` | stable hashes, and uids |
-//! | `keys` | the layout of the store |
+//! | `keys`, `stamps` | the layout of the store, and the keys that guard lists |
 //! | `format`, `migrate` | the version of the stored data, and the migration from the first one |
 //! | `rules` | schemas, defaults and validation, which every write passes |
 //! | `cache` | a copy of all objects, with the indexes that controllers need |
@@ -28,6 +28,8 @@ pub mod types;
 pub mod digest;
 pub mod identity;
 pub mod keys;
+#[doc(hidden)]
+pub mod stamps;
 pub mod format;
 pub mod migrate;
 #[doc(hidden)]

@@ -59,9 +59,6 @@ pub const MIGRATE_ROUNDS_MAX: usize = 100;
 /// Pods that a ReplicaSet creates or deletes in one transaction.
 pub const REPLICA_BATCH_MAX: usize = 100;
 
-/// A scale-down or a rolling update also guards the remaining pods, if there are at most this many.
-pub const KEPT_GUARDS_MAX: usize = 60;
-
 /// Days to search for a cron schedule's next or previous time. The rarest date, 29 February, can be eight years away.
 pub(crate) const SCHEDULE_DAYS_MAX: i64 = 8 * 366;
 
@@ -73,9 +70,6 @@ pub const ORPHANS_BATCH_MAX: usize = 50;
 
 /// Old ReplicaSets that one transaction deletes.
 pub const HISTORY_BATCH_MAX: usize = 20;
-
-/// Once a Deployment's transaction has this many guards, ReplicaSets without pods are no longer guarded.
-pub const HISTORY_GUARDS_MAX: usize = 100;
 
 /// Pods that one transaction binds to nodes. Its guards must fit into [`TXN_OPERATIONS_MAX`]: one per pod, one per
 /// node, one against concurrent binds, and one for the leader's fencing token.

@@ -5,12 +5,14 @@ use crate::cache::{Any, Cache, ReflectorCache as _};
 use crate::identity::derived;
 use crate::json::Json;
 use crate::keys::{BY_USER, ObjectKey};
-use crate::kv::Txn;
+use crate::kv::{Guard, Txn};
 use crate::rules::resources::{self, Resource};
 use crate::rules::status::Result;
 use crate::rules::write::{self, Change, Stored, unchanged};
 use crate::rules::{self, delete as deletion};
+use crate::stamps::{self, Member};
 use crate::types::node::Namespace;
+use crate::types::resource as typed;
 use serde_json::{Value, json};
 
 /// Builds the transaction that creates an object, with the same defaults and validation as for a user's request. The
@@ -36,6 +38,23 @@ pub fn create(cache: &Cache, resource: &str, mut object: Value, reconciled_uid: 
     let is_placed_by_user = resource.kind == "Pod" && object.has("spec.nodeName");
     let txn = change.txn(&resource, object)?;
     Ok(if is_placed_by_user { txn.put(BY_USER, "") } else { txn })
+}
+
+/// Builds the write of a struct without validation. `old` is `None` for a new object, and `new` for its removal.
+///
+/// # Panics
+///
+/// Panics if both are `None`.
+pub fn put<T: typed::Resource + 'static>(old: Option<&typed::Stored<T>>, new: Option<&T>) -> Txn {
+    let object = new.or(old.map(|old| &**old)).expect("a write has an object");
+    let key = object.key().to_string();
+
+    let txn = Txn::new().guard(Guard::at(key.clone().into(), old.map_or(0, |old| old.modified)));
+    let txn = match new {
+        Some(new) => txn.put(key, new.to_stored()),
+        None => txn.delete(key),
+    };
+    stamps::touch(txn, old.and_then(|old| Member::of_struct(&**old)), new.and_then(Member::of_struct))
 }
 
 /// Builds an update without validation, so that the garbage collector can remove finalizers even from invalid objects.

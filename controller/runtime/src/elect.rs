@@ -8,8 +8,7 @@
 //! The elector does no I/O. [`Elector::next_request`] returns a request, the caller sends it, and passes the response
 //! to the method that is named after the request.
 //!
-//! A new leader must list everything before it acts ([`Reflector::relist`](crate::reflector::Reflector::relist)). All
-//! writes of its predecessor are older than the token, so that list contains them.
+//! A new leader should wait until its cache has reached its token. All writes of its predecessor are older.
 
 use crate::keys;
 use crate::kv::{Error, Guard, KeyValue, LeaseId, Outcome, Revision, Txn};

@@ -62,3 +62,18 @@ pub const SCRAPE_MAX: Duration = Duration::from_secs(5);
 
 /// An effect that takes longer is dropped, and counts as failed.
 pub const EFFECT_MAX: Duration = Duration::from_secs(300);
+
+/// Bytes of the guard on a leader's fencing token.
+pub const FENCE_BYTES_MAX: usize = 1_100;
+
+/// Transactions of a leader that are in flight, or that its cache does not show yet.
+pub const FLIGHTS_MAX: usize = 32;
+
+/// Reconciles that wait for a transaction in flight. No others begin while there are so many.
+pub const BLOCKED_MAX: usize = 256;
+
+/// Reconciles in a row, so that the lease is renewed in time.
+pub const RECONCILES_MAX: usize = 1_000;
+
+/// Lines of a simulation's story. The last ones are kept.
+pub const STORY_LINES_MAX: usize = 2_000;

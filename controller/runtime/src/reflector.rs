@@ -100,7 +100,7 @@ impl<M: ReflectorCache> Reflector<M> {
         self.relists
     }
 
-    /// Starts a new list. A replica must do so when it has won an election, so that it does not act on older data.
+    /// Starts a new list.
     pub fn relist(&mut self) {
         self.relists += 1;
         self.state = State::Listing(List::default());

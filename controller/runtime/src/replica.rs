@@ -7,7 +7,7 @@
 //! objects that it was computed from. This code provides progress: it retries after broken connections, lost responses
 //! and lost leases.
 //!
-//! Invariants: the role plans only while the lease is fresh, and only on a cache that was listed after the election.
+//! Invariants: the role plans only while the lease is fresh, and only on a cache that has reached the election.
 //! Each gain or loss of the leadership starts a new *term*, and the role receives no response to a request of an
 //! earlier term.
 
@@ -163,7 +163,8 @@ impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
     /// Sends the elector's next request, if it has one.
     fn send_election_request(&mut self, now: Moment) {
         let cache = &self.watcher.cache;
-        let Some(request) = self.elector.next_request(R::election(cache), cache.at(), now.ms) else { return };
+        let election = R::election(cache, self.elector.key());
+        let Some(request) = self.elector.next_request(election, cache.at(), now.ms) else { return };
 
         self.is_election_request_in_flight = true;
         let kv = self.kv.clone();
@@ -207,8 +208,6 @@ impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
                 identity = self.elector.identity(),
                 "became the leader"
             );
-            // All writes of the former leader are older than the token, so a new list shows them.
-            self.watcher.relist("election");
         }
     }
 
@@ -252,6 +251,7 @@ impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
     /// Sends a transaction of the role after a delay.
     fn send_txn(&mut self, request: TxnRequest, delay: Duration) {
         let (id, txn) = request;
+        let txn = txn.guard(self.fence());
         let labels = [("component", &*self.component)];
         self.metrics.observe("mechi_control_txn_guards", &labels, txn.guards().len() as f64);
         self.metrics.observe("mechi_control_txn_writes", &labels, txn.writes().len() as f64);
@@ -273,6 +273,11 @@ impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
             );
             Response::Written { term, request: (id, txn), result }
         }));
+    }
+
+    fn fence(&self) -> Guard {
+        let token = self.token.expect("only a leader writes");
+        Guard::Fence { key: self.elector.key().to_owned().into(), token }
     }
 
     fn send_read(&mut self, keys: Vec<String>) {
@@ -376,7 +381,7 @@ impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
     }
 
     fn on_txn_result(&mut self, request: TxnRequest, result: Result<Outcome, Error>, now: Moment) {
-        let (id, txn) = &request;
+        let (_, txn) = &request;
         let result = result.map(|outcome| with_newest_conflict(txn, outcome));
         if let Ok(Outcome::Committed(revision) | Outcome::Refused { revision, .. }) = &result {
             self.newest_revision = self.newest_revision.max(*revision);
@@ -387,7 +392,6 @@ impl<K: Kv, H: Host, R: Role> Replica<K, H, R> {
 
         match self.role.answered(&mut self.watcher.cache, &request, result, now) {
             Next::Nothing => {}
-            Next::Send(next_txn) => self.send_txn((*id, next_txn), Duration::ZERO),
             Next::Resend => self.send_txn(request, retry_delay(self.failure_count)),
             Next::Pause => self.paused_until_ms = now.ms + FAILURE_PAUSE_MS,
         }

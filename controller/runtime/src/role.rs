@@ -17,8 +17,6 @@ pub type TxnRequest = (u64, Txn);
 pub enum Next {
     /// Nothing more is sent under this id.
     Nothing,
-    /// Sends this transaction next, under the same id.
-    Send(Txn),
     /// Sends the same transaction again after a delay, because its outcome is unknown.
     Resend,
     /// Pauses the role's planning for `FAILURE_PAUSE_MS`.
@@ -34,7 +32,7 @@ pub trait Role: Send + 'static {
     fn new_cache(&self) -> Self::Cache;
 
     /// Returns the election's key from the cache.
-    fn election(cache: &Self::Cache) -> Option<&KeyValue>;
+    fn election<'a>(cache: &'a Self::Cache, key: &str) -> Option<&'a KeyValue>;
 
     /// Receives an update of the cache, even while another replica leads. `is_list` is false if it comes from a watch.
     fn cache_updated(
@@ -52,7 +50,7 @@ pub trait Role: Send + 'static {
     /// transactions that are still in flight.
     fn end(&mut self, cache: &mut Self::Cache);
 
-    /// Returns the next transaction, if there is one.
+    /// Returns the next transaction, if there is one. The replica adds the fence.
     fn plan(&mut self, cache: &mut Self::Cache, now: Moment) -> Option<TxnRequest>;
 
     /// Names the objects that the role must read from the store before it can plan further.

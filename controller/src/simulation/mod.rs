@@ -1,23 +1,23 @@
 //! Runs a scenario for many seeds, and shrinks the first failure to a short story.
 
-mod faults;
-mod world;
+mod store;
 mod run;
 
-pub use run::{Simulation, State};
+pub use run::Simulation;
 
 use crate::error::Result;
+use crate::layout;
 use crate::leader::panic_text;
 use crate::limits::{SHRINK_RUNS_MAX, STORY_SHOWN_MAX};
-use faults::{Faults, Site};
-use run::Violation;
+use crate::object::{Object, Resource};
+use crate::snapshot::Snapshot;
+use crate::step::Step;
+use mechi_runtime::simulation::{Site, Story};
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::Once;
-use world::Shared;
+use std::sync::{Arc, Once};
 
 /// The variable that replaces a test's seeds, with `N` or `A..B`.
 const SEED_VARIABLE: &str = "MECHI_TEST_SEED";
@@ -107,6 +107,29 @@ impl fmt::Display for Failure {
     }
 }
 
+/// All objects at one revision. Its methods end the run if an object cannot be read.
+pub struct State<'a>(&'a Snapshot);
+
+impl State<'_> {
+    /// An object.
+    pub fn get<T: Resource>(&self, name: &str) -> Option<Arc<Object<T>>> {
+        let entry = self.0.entry(&layout::id(T::KIND, name))?;
+        Some(entry.object().unwrap_or_else(|error| fail(error.to_string())))
+    }
+
+    /// All objects of a kind, ordered by name.
+    pub fn list<T: Resource>(&self) -> Vec<Arc<Object<T>>> {
+        Step::new(self.0, Default::default()).list().unwrap_or_else(|error| fail(error.to_string()))
+    }
+}
+
+/// Ends a run as a failure, without a panic's message.
+struct Violation(String);
+
+fn fail(text: String) -> ! {
+    panic::resume_unwind(Box::new(Violation(text)))
+}
+
 struct FailedRun {
     cause: String,
     faults: Vec<Site>,
@@ -120,14 +143,11 @@ fn run(
     tells_story: bool,
     scenario: &impl Fn(&mut Simulation) -> Result,
 ) -> Result<(), FailedRun> {
-    let allowed = faults.map(|faults| faults.iter().copied().collect::<BTreeSet<Site>>());
-    let world = Shared::new(Faults::new(seed, allowed), tells_story);
+    let story = if tells_story { Story::kept() } else { Story::default() };
+    let mut simulation = Simulation::new(seed, faults, story.clone());
 
     PANIC_PLACE.set(Some(String::new()));
-    let outcome = panic::catch_unwind(AssertUnwindSafe(|| {
-        let mut simulation = Simulation::new(seed, world.clone());
-        scenario(&mut simulation).map(|()| simulation.finish())
-    }));
+    let outcome = panic::catch_unwind(AssertUnwindSafe(|| scenario(&mut simulation).map(|()| simulation.finish())));
     let place = PANIC_PLACE.take().unwrap_or_default();
 
     let cause = match outcome {
@@ -139,14 +159,7 @@ fn run(
         },
     };
 
-    let mut world = world.lock();
-    let (lines, count) = world.story.take().unwrap_or_default();
-    let omitted = (count > lines.len()).then(|| format!("({} earlier lines)", count - lines.len()));
-    Err(FailedRun {
-        cause,
-        faults: std::mem::take(&mut world.faults.injected),
-        story: omitted.into_iter().chain(lines).collect(),
-    })
+    Err(FailedRun { cause, faults: simulation.cluster.injected(), story: story.take() })
 }
 
 /// Leaves out ever smaller parts of the faults, as long as the run still fails. `fails` returns the faults that a

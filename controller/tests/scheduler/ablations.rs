@@ -49,12 +49,6 @@ const ABLATIONS: &[Ablation] = &[
         why: "a pending pod is in no queue",
         without: Without::Step("waits"),
     },
-    Ablation {
-        name: "Scheduler: the list after an election",
-        rules: &[],
-        why: "if the new leader misses a bind of the former one, the node's allocation version stops its bind",
-        without: Without::Step("list"),
-    },
 ];
 
 /// The guards of constraints that span nodes, and of preemptions, which are frequent in the same worlds.

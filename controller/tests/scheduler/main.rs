@@ -9,56 +9,75 @@ mod topology;
 mod ablations;
 
 use mechi_controller::api::change::{Deletion, UpdateScope};
-use mechi_controller::audit::queues;
-use mechi_controller::audit::watch::Watcher;
-use mechi_controller::cache::{Reflector, ReflectorCache as _};
-use mechi_controller::elect::{self, Elector};
+use mechi_controller::audit::{Finding, queues};
+use mechi_controller::cache::{Reflector, Request};
+use mechi_controller::elect::Elector;
+use mechi_controller::keys::{self, ROOT, prefix_end};
 use mechi_controller::kv::{Error, Outcome, Txn};
 use mechi_controller::scheduler::cache::{CacheEvent, SchedulerCache};
 use mechi_controller::scheduler::table::Needs;
-use mechi_controller::scheduler::{COMPONENT, Scheduler, filter};
+use mechi_controller::scheduler::{COMPONENT, Scheduler, filter, role};
 use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
+use mechi_runtime::metrics::Metrics;
+use mechi_runtime::simulation::{Cluster, LEASE_MS};
 use serde_json::json;
+use simulation::replicas::{Inspector, Probe};
 use simulation::{Fixture, HOLD, Setting, Simulation, run, run_seeds};
+use std::sync::{Arc, Mutex};
 
 const REPLICAS: usize = 2;
 
-struct Replica {
-    reflector: Reflector<SchedulerCache>,
-    watcher: Watcher,
-    cache: SchedulerCache,
+/// A copy of the leader's state.
+struct Leader {
     scheduler: Scheduler,
-    elector: Elector,
-    /// The fencing token since which it has listed everything.
-    listed: Option<i64>,
-    in_flight: Vec<(u64, Txn)>,
-    paused_until_ms: u64,
+    cache: SchedulerCache,
 }
 
-impl Replica {
-    fn new(name: u64) -> Self {
-        Self {
-            reflector: Reflector::default(),
-            watcher: Watcher::default(),
-            cache: SchedulerCache::default(),
-            scheduler: Scheduler::default(),
-            elector: Elector::new(COMPONENT, &format!("scheduler-{name}"), 3_000),
-            listed: None,
-            in_flight: Vec::new(),
-            paused_until_ms: 0,
+#[derive(Default)]
+struct Order {
+    is_wanted: bool,
+    leader: Option<Leader>,
+}
+
+/// Checks a scheduler's queues and sums, and copies its state on demand.
+#[derive(Clone)]
+struct Checks {
+    drops_new_pods: bool,
+    order: Arc<Mutex<Order>>,
+}
+
+impl Inspector<role::Scheduler> for Checks {
+    fn author(&self, _: &role::Scheduler, _: u64) -> &'static str {
+        "scheduler"
+    }
+
+    fn is_idle(&self, role: &role::Scheduler) -> bool {
+        role.engine().unfinished() == 0
+    }
+
+    fn filter(&self, events: &mut Vec<CacheEvent>) {
+        events.retain(|event| !(self.drops_new_pods && matches!(event, CacheEvent::Waits { .. })));
+    }
+
+    fn check(&self, role: &role::Scheduler, cache: &SchedulerCache) -> Vec<Finding> {
+        assert_eq!(used(cache), cache.used_anew(), "what is used is not what its pods need");
+
+        // At rest, only the leader takes steps.
+        let mut order = self.order.lock().expect("no run goes on after a panic");
+        if order.is_wanted {
+            order.leader = Some(Leader { scheduler: role.engine().clone(), cache: cache.clone() });
         }
+        queues::waiting(cache, role.engine())
     }
 }
 
 struct Schedulers {
     fixture: Fixture,
-    replicas: Vec<Replica>,
-    created: u64,
+    cluster: Cluster,
+    order: Arc<Mutex<Order>>,
     /// A random action of a user or a node.
     user: fn(&mut Self),
-    /// Whether a new leader lists everything before it acts.
-    lists: bool,
 }
 
 impl Schedulers {
@@ -144,108 +163,15 @@ impl Schedulers {
         }
     }
 
-    fn update_cache(&mut self, n: usize, revisions_max: usize) {
-        let now = self.fixture.now();
-        let replica = &mut self.replicas[n];
-        let events =
-            self.fixture.update_cache(&mut replica.reflector, &mut replica.cache, &mut replica.watcher, revisions_max);
-        if let Some((mut events, _)) = events {
-            if self.fixture.is_without("waits") {
-                events.retain(|event| !matches!(event, CacheEvent::Waits { .. }));
-            }
-            replica.scheduler.cache_changed(&mut replica.cache, &events, now);
-        }
-        assert_eq!(used(&replica.cache), replica.cache.used_anew(), "what is used is not what its pods need");
-        self.queues(n);
-    }
-
-    /// A replica's part in the election.
-    fn elect(&mut self, n: usize) {
-        let ms = self.fixture.ms;
-        let fault = self.fixture.fault();
-        let replica = &mut self.replicas[n];
-        let held = replica.cache.election(COMPONENT).cloned();
-        let ask = replica.elector.next_request(held.as_ref(), replica.cache.at(), ms);
-        let lost = || Error::Unknown("lost".to_owned());
-        match ask {
-            None => {}
-            Some(elect::Request::Grant(ttl)) => {
-                let lease = self.fixture.store.grant(ttl, ms);
-                replica.elector.granted(if fault == 0 { Err(lost()) } else { Ok(lease) }, ms, ms);
-            }
-            Some(elect::Request::KeepAlive(id)) => {
-                let kept = if fault == 0 { Err(lost()) } else { self.fixture.store.keep_alive(id, ms) };
-                replica.elector.kept_alive(kept, ms, ms);
-            }
-            Some(elect::Request::Campaign(txn)) => {
-                let answer = self.fixture.write("elector", &txn);
-                let answer = if fault == 0 { Err(lost()) } else { answer };
-                self.fixture.log(|| format!("replica {n} campaigns: {answer:?}"));
-                self.replicas[n].elector.campaigned(answer, ms);
-            }
-        }
-        let replica = &mut self.replicas[n];
-        let token = replica.elector.token();
-        if token != replica.listed {
-            // The new leader must not act on older data.
-            replica.listed = token;
-            replica.scheduler.reset(&mut replica.cache);
-            replica.in_flight.clear();
-            if token.is_some() && self.lists {
-                replica.reflector.relist();
-                replica.watcher.relists();
-            }
-        }
-    }
-
-    fn plan(&mut self, n: usize) {
-        let now = self.fixture.now();
-        let replica = &mut self.replicas[n];
-        let Some(token) = replica.elector.active(self.fixture.ms) else { return };
-        let is_caught_up = replica.cache.at() >= token || !self.lists;
-        if replica.reflector.is_watching() && is_caught_up && replica.listed == Some(token) {
-            let victims = replica.scheduler.victims();
-            let bind = match &victims {
-                // Reading the victims is a separate step, with other steps before and after it.
-                Some(victims) => {
-                    let read = self.fixture.read(victims);
-                    let replica = &mut self.replicas[n];
-                    replica.scheduler.preempt(&mut replica.cache, &read, token, now)
-                }
-                None => replica.scheduler.plan(&mut replica.cache, token, now),
-            };
-            self.replicas[n].in_flight.extend(bind);
-            self.queues(n);
-        }
-    }
-
-    fn deliver(&mut self, n: usize) {
-        let in_flight = self.replicas[n].in_flight.len() as u64;
-        if in_flight == 0 {
-            return;
-        }
-        let which = self.fixture.rng.below(in_flight) as usize;
-        let (id, txn) = self.replicas[n].in_flight.remove(which);
-        let answer = self.fixture.deliver("scheduler", &txn);
-        self.fixture.log(|| format!("replica {n} writes {} things: {answer:?}", txn.writes().len()));
-        let now = self.fixture.now();
-        let replica = &mut self.replicas[n];
-        if let Some(again) = replica.scheduler.answered(&mut replica.cache, id, answer, now) {
-            replica.in_flight.push((id, again));
-        }
-        self.queues(n);
-        self.notes(n);
-    }
-
-    /// Checks S11.
-    fn queues(&mut self, n: usize) {
-        let replica = &self.replicas[n];
-        self.fixture.found.extend(queues::waiting(&replica.cache, &replica.scheduler));
+    fn wait(&mut self, ms: u64) {
+        self.fixture.wait(&mut self.cluster, ms);
+        self.check_events();
     }
 
     /// Checks that the events are true.
-    fn notes(&mut self, n: usize) {
-        for note in self.replicas[n].scheduler.take_events() {
+    fn check_events(&mut self) {
+        let events = std::mem::take(&mut self.fixture.probes.lock().events);
+        for note in events.into_iter().flat_map(|(_, events)| events) {
             let about = note.about.expect("it is about a pod");
             let pod = self.fixture.stored::<Pod>("a", about.key.name()).filter(|pod| pod.metadata.uid == about.uid);
             let Some(pod) = pod else { continue };
@@ -262,14 +188,23 @@ impl Schedulers {
 }
 
 impl Simulation for Schedulers {
-    const STEPS: usize = 600;
+    const STEPS: usize = 100;
     // Together longer than the longest wait of an unschedulable pod, a minute.
     const IDLE_ROUNDS: usize = 150;
 
     fn new(setting: Setting) -> Self {
-        let replicas = (0..REPLICAS as u64).map(Replica::new).collect();
-        let fixture = Fixture::new(setting);
-        Self { lists: !fixture.is_without("list"), fixture, replicas, created: REPLICAS as u64, user: Self::user }
+        let mut fixture = Fixture::new(setting);
+        let mut cluster = fixture.cluster();
+        let checks = Checks { drops_new_pods: fixture.is_without("waits"), order: Arc::default() };
+        for number in 0..REPLICAS {
+            let (probes, checks) = (fixture.probes.clone(), checks.clone());
+            cluster.start(move || {
+                let role = role::Scheduler::new(probes.sink(), Arc::new(Metrics::off()));
+                let elector = Elector::new(COMPONENT, &format!("scheduler-{number}"), LEASE_MS);
+                (Probe { role, inspector: checks.clone(), probes: probes.clone() }, elector)
+            });
+        }
+        Self { fixture, cluster, order: checks.order, user: Self::user }
     }
 
     fn fixture(&mut self) -> &mut Fixture {
@@ -277,60 +212,27 @@ impl Simulation for Schedulers {
     }
 
     fn step(&mut self) {
-        let n = self.fixture.rng.below(REPLICAS as u64) as usize;
-        let ms = self.fixture.rng.below(20);
-        self.fixture.tick(ms);
-        let what = self.fixture.rng.below(100);
-        if self.replicas[n].paused_until_ms > self.fixture.ms && (12..85).contains(&what) {
-            return;
-        }
-        match what {
-            0..10 => (self.user)(self),
-            10..12 => self.stop(),
-            12..14 => self.fixture.arrive(),
-            14..35 => self.update_cache(n, 1),
-            35..45 => self.elect(n),
-            45..62 => self.plan(n),
-            62..85 => self.deliver(n),
-            85..88 => {
-                self.fixture.log(|| format!("replica {n} is killed"));
-                let late: Vec<Txn> = self.replicas[n].in_flight.drain(..).map(|(_, txn)| txn).collect();
-                self.created += 1;
-                self.replicas[n] = Replica::new(self.created);
-                for txn in late {
-                    if self.fixture.rng.below(2) == 0 {
-                        let _ = self.fixture.write("scheduler", &txn);
-                    }
-                }
-            }
-            88..91 => self.replicas[n].paused_until_ms = self.fixture.ms + self.fixture.rng.below(6_000),
-            91..94 => {
-                self.fixture.compact();
-            }
-            94..96 => {
-                self.replicas[n].reflector.relist();
-                self.replicas[n].watcher.relists();
-            }
-            _ => self.fixture.ms += self.fixture.rng.below(1_500),
+        self.fixture.wait_for_race(&mut self.cluster);
+        self.check_events();
+
+        match self.fixture.rng.below(7) {
+            0..5 => (self.user)(self),
+            5 => self.stop(),
+            _ => self.fixture.arrive(),
         }
     }
 
     fn round(&mut self, idle: usize) -> bool {
-        // Less than a third of the lease's TTL.
-        self.fixture.tick(if idle > 50 { 700 } else { 50 });
+        self.wait(if idle > 50 { 700 } else { 50 });
         self.stop();
-        for n in 0..REPLICAS {
-            self.update_cache(n, usize::MAX);
-            self.elect(n);
-            self.plan(n);
-            self.deliver(n);
-        }
-        self.replicas.iter().all(|replica| replica.in_flight.is_empty() && replica.scheduler.victims().is_none())
+        !self.cluster.is_busy()
     }
 
     fn check_final_state(&mut self) {
-        let leader = self.replicas.iter_mut().find(|replica| replica.elector.token().is_some());
-        let leader = leader.expect("L3: somebody leads");
+        self.order.lock().expect("no run goes on after a panic").is_wanted = true;
+        self.wait(LEASE_MS);
+        let leader =
+            self.order.lock().expect("no run goes on after a panic").leader.take().expect("L3: somebody leads");
         assert!((leader.scheduler.unfinished(), leader.cache.assumed()) == (0, 0), "L4: something is still on its way");
         let [active, _, _, in_hand] = leader.scheduler.queues().lengths();
         assert!((active, in_hand) == (0, 0), "L4: somebody waits for nothing");
@@ -386,41 +288,42 @@ fn schedulers_converge_under_faults_without_overcommitting_nodes() {
 /// version would match that version.
 #[test]
 fn a_bind_after_a_lost_one_does_not_match_its_version() {
-    let mut simulation = Schedulers::new(Setting { seed: 0, is_verbose: false, without: None });
-    simulation.fixture.quiet = true;
-    simulation.fixture.make::<Node>(
-        json!({"metadata": {"name": "n0"}, "status": {"capacity": {"cpu": "6", "memory": "8Gi", "pods": "4"}}}),
-    );
-    let pod = |name: &str| json!({"metadata": {"name": name, "namespace": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    simulation.fixture.make::<Pod>(pod("first"));
-    for _ in 0..3 {
-        simulation.update_cache(0, usize::MAX);
-        simulation.elect(0);
-    }
-    simulation.update_cache(0, usize::MAX);
-    simulation.plan(0);
-    assert_eq!(simulation.replicas[0].in_flight.len(), 1, "the first bind is on its way");
-    simulation.fixture.make::<Pod>(pod("second"));
-    simulation.update_cache(0, usize::MAX);
-    simulation.plan(0);
-    assert_eq!(simulation.replicas[0].in_flight.len(), 1, "nobody else is placed there meanwhile");
+    let mut fixture = Fixture::new(Setting { seed: 0, is_verbose: false, without: None });
+    fixture.quiet = true;
+    let Ok(Outcome::Committed(token)) = fixture.write("elector", &Txn::new().put(keys::election(COMPONENT), "one"))
+    else {
+        panic!("it leads");
+    };
+    let now = fixture.now();
+    let (mut scheduler, mut cache, mut reflector) =
+        (Scheduler::default(), SchedulerCache::default(), Reflector::default());
+    let mut add_pod = |fixture: &mut Fixture, name: &str| {
+        let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+        fixture.make::<Pod>(json!({"metadata": {"name": name, "namespace": "a"}, "spec": spec}));
 
-    let (id, _) = simulation.replicas[0].in_flight.remove(0);
-    let node = simulation.fixture.stored::<Node>("", "n0").expect("is there");
-    simulation.fixture.delete(&node, &Deletion::default());
-    let now = simulation.fixture.now();
-    let replica = &mut simulation.replicas[0];
-    let lost = Err(Error::Unavailable("lost".to_owned()));
-    assert!(replica.scheduler.answered(&mut replica.cache, id, lost, now).is_none());
-    simulation.plan(0);
-    for (id, txn) in std::mem::take(&mut simulation.replicas[0].in_flight) {
-        let answer = simulation.fixture.write("scheduler", &txn);
-        assert!(
-            matches!(answer, Ok(Outcome::Refused { .. })),
-            "the cache does not have the deletion of the node: {answer:?}"
-        );
-        let replica = &mut simulation.replicas[0];
-        assert!(replica.scheduler.answered(&mut replica.cache, id, answer, now).is_none());
+        let events = match reflector.next_request(&cache) {
+            Request::List(range) => {
+                reflector.listed(&mut cache, fixture.store.range(&range)).map(Option::unwrap_or_default)
+            }
+            Request::Watch(from) => {
+                reflector.watched(&mut cache, fixture.store.events(&ROOT.into(), &prefix_end(ROOT).into(), from, 10))
+            }
+        };
+        scheduler.cache_changed(&mut cache, &events.expect("nothing is compacted"), now);
+        scheduler.plan(&mut cache, token, now)
+    };
+
+    let capacity = json!({"cpu": "6", "memory": "8Gi", "pods": "4"});
+    fixture.make::<Node>(json!({"metadata": {"name": "n0"}, "status": {"capacity": capacity}}));
+    let (first, _) = add_pod(&mut fixture, "first").expect("the first bind is on its way");
+    assert!(add_pod(&mut fixture, "second").is_none(), "nobody else is placed there meanwhile");
+
+    let node = fixture.stored::<Node>("", "n0").expect("is there");
+    fixture.delete(&node, &Deletion::default());
+    assert!(scheduler.answered(&mut cache, first, Err(Error::Unavailable("lost".to_owned())), now).is_none());
+    while let Some((_, txn)) = scheduler.plan(&mut cache, token, now) {
+        let answer = fixture.write("scheduler", &txn);
+        assert!(matches!(answer, Ok(Outcome::Refused { .. })), "the cache lacks the deletion of the node: {answer:?}");
     }
-    assert_eq!(simulation.fixture.auditor.findings(), []);
+    assert_eq!(fixture.auditor.findings(), []);
 }

@@ -1,13 +1,13 @@
 //! The same schedulers in worlds with zones, two namespaces, and pods with affinity, anti-affinity and topology spread.
-//! A new leader does not wait for its cache here. A plain model of the constraints judges binds and waiting pods.
+//! A plain model of the constraints judges binds and waiting pods.
 
 use super::Schedulers;
+use super::simulation::replicas::Planned;
 use super::simulation::{Fixture, Setting, Simulation, run, run_seeds};
 use mechi_controller::api::change::{Deletion, UpdateScope};
-use mechi_controller::cache::ReflectorCache as _;
 use mechi_controller::json::Json;
 use mechi_controller::keys::{Kind, ObjectKey};
-use mechi_controller::kv::{Error, Txn, Write};
+use mechi_controller::kv::{Error, Outcome, Txn, Write};
 use mechi_controller::types::node::{Namespace, Node};
 use mechi_controller::types::pod::Pod;
 use mechi_controller::types::selector::Labels;
@@ -196,54 +196,39 @@ impl Model {
     }
 }
 
-impl Topologies {
-    /// The model judges a transaction that was planned with nothing in flight and nothing missed.
-    fn work(&mut self, n: usize) {
-        let inner = &mut self.0;
-        inner.fixture.tick(100);
-        inner.update_cache(n, usize::MAX);
-        inner.elect(n);
-        let replica = &inner.replicas[n];
-        let knows_all = replica.cache.at() == inner.fixture.store.revision() && replica.scheduler.unfinished() == 0;
-        inner.plan(n);
-        if let Some((_, txn)) = inner.replicas[n].in_flight.first().filter(|_| knows_all) {
-            Model::of(&inner.fixture).check(txn);
-        }
-        match inner.fixture.rng.below(4) {
-            0 => {}
-            1 => self.lose_track(n),
-            _ => inner.deliver(n),
-        }
+/// Executes a scheduler's transaction. The model judges it if it was planned with nothing in flight and nothing missed.
+fn on_arrival(fixture: &mut Fixture, planned: &Planned) -> Result<Outcome, Error> {
+    if planned.alone_at == Some(fixture.store.revision()) {
+        Model::of(fixture).check(&planned.txn);
     }
 
-    /// The response to a transaction is lost and its retry fails, so the scheduler takes it for not applied. It arrives
-    /// before or after the next one. That one has urgent new pods and not the lost ones, whose versions would refuse
-    /// it: a pod whose volume needs a node ends it.
-    fn lose_track(&mut self, n: usize) {
-        let inner = &mut self.0;
-        let Some((id, lost)) = inner.replicas[n].in_flight.pop() else { return };
-        let fixture = &mut inner.fixture;
-        for _ in 0..2 {
-            if let Some(pod) = fixture.pick::<Pod>() {
-                fixture.delete(&pod, &Deletion { grace: Some(0), ..Deletion::default() });
-            }
-            make_pod(fixture, 3);
+    let Some(lost) = fixture.held.take() else {
+        let loses_track = !fixture.quiet && fixture.rng.below(4) == 0;
+        return if loses_track { lose_track(fixture, &planned.txn) } else { fixture.write("scheduler", &planned.txn) };
+    };
+
+    let is_late = fixture.rng.below(2) == 0;
+    let before = is_late.then(|| fixture.write("scheduler", &planned.txn));
+    let _ = fixture.write("scheduler", &lost);
+    let outcome = before.unwrap_or_else(|| fixture.write("scheduler", &planned.txn));
+    let _ = fixture.write("user", &Txn::new().delete(CLAIM_USER));
+    outcome
+}
+
+/// The response to a transaction is lost and its retry fails, so the scheduler takes it for not applied. It arrives
+/// before or after the next one. That one has urgent new pods and not the lost ones, whose versions would refuse it: a
+/// pod whose volume needs a node ends it.
+fn lose_track(fixture: &mut Fixture, txn: &Txn) -> Result<Outcome, Error> {
+    for _ in 0..2 {
+        if let Some(pod) = fixture.pick::<Pod>() {
+            fixture.delete(&pod, &Deletion { grace: Some(0), ..Deletion::default() });
         }
-        let _ = fixture.write("user", &pod_with_new_claim());
-        inner.update_cache(n, usize::MAX);
-        let (now, replica) = (inner.fixture.now(), &mut inner.replicas[n]);
-        replica.scheduler.answered(&mut replica.cache, id, Err(Error::Unavailable("its retry".to_owned())), now);
-        inner.plan(n);
-        let is_late = inner.fixture.rng.below(2) == 0;
-        if is_late {
-            inner.deliver(n);
-        }
-        let _ = inner.fixture.write("scheduler", &lost);
-        if !is_late {
-            inner.deliver(n);
-        }
-        let _ = inner.fixture.write("user", &Txn::new().delete(CLAIM_USER));
+        make_pod(fixture, 3);
     }
+    let _ = fixture.write("user", &pod_with_new_claim());
+
+    fixture.held = Some(txn.clone());
+    Err(Error::Unavailable("its retry".to_owned()))
 }
 
 /// Writes [`CLAIM_USER`], its claim, and a class that waits for the claim's consumer.
@@ -259,11 +244,12 @@ fn pod_with_new_claim() -> Txn {
 }
 
 impl Simulation for Topologies {
-    const STEPS: usize = 300;
+    const STEPS: usize = 80;
     const IDLE_ROUNDS: usize = Schedulers::IDLE_ROUNDS;
 
     fn new(setting: Setting) -> Self {
-        let mut inner = Schedulers { user: |inner| user(&mut inner.fixture), lists: false, ..Schedulers::new(setting) };
+        let mut inner = Schedulers { user: |inner| user(&mut inner.fixture), ..Schedulers::new(setting) };
+        inner.fixture.on_arrival = on_arrival;
         inner.fixture.quiet = true;
         inner.fixture.make::<Namespace>(json!({"metadata": {"name": "b", "labels": {"team": "red"}}}));
         (0..5).for_each(|_| make_node(&mut inner.fixture));
@@ -275,14 +261,12 @@ impl Simulation for Topologies {
         &mut self.0.fixture
     }
 
-    /// Most steps let a replica work, so that there are many binds between the faults.
     fn step(&mut self) {
-        match self.0.fixture.rng.below(10) {
-            0..3 => self.0.step(),
-            3 => user(&mut self.0.fixture),
-            4 => self.0.stop(),
-            _ => (0..self.0.replicas.len()).for_each(|n| self.work(n)),
-        }
+        self.0.step();
+    }
+
+    fn heal(&mut self) {
+        let _ = self.0.fixture.write("user", &Txn::new().delete(CLAIM_USER));
     }
 
     fn round(&mut self, idle: usize) -> bool {

@@ -85,6 +85,16 @@ impl Part<'_> {
         self.key.starts_with(b"/mechi-control/customresourcedefinitions.")
     }
 
+    /// Whether its key is the stamp of a workload's dependents.
+    pub(crate) fn is_stamp(&self) -> bool {
+        self.key.starts_with(b"/mechi-control/_coord/stamp/")
+    }
+
+    /// Whether its key is the stamp of the readiness of a workload's pods.
+    pub(crate) fn is_readiness(&self) -> bool {
+        self.key.starts_with(b"/mechi-control/_coord/ready/")
+    }
+
     /// Whether its key is a node's heartbeat.
     pub(crate) fn is_heartbeat(&self) -> bool {
         self.key.starts_with(b"/mechi-control/_coord/node/")

@@ -1,13 +1,15 @@
-//! The common parts of the simulations: a store, a clock, a random generator, users who change objects, and the
-//! auditor, which checks every revision.
+//! The common parts of the simulations of the built-in controllers and the scheduler: a store, a random generator,
+//! users who change objects, and the auditor, which checks every revision. The replicas and their faults are those of
+//! the library's simulation.
 //!
-//! In reading order: `ablation` (removes guards), `seeds` (runs many seeds), `run` (the phases of a run), and here the
-//! fixture.
+//! In reading order: `ablation` (removes guards), `seeds` (runs many seeds), `replicas` (probes the roles), `run` (the
+//! phases of a run), and here the fixture.
 
 #![allow(dead_code, unused_imports, reason = "each of the tests that stand on it needs some of it")]
 
 pub(crate) mod ablation;
 mod seeds;
+pub(crate) mod replicas;
 mod run;
 
 pub(crate) use ablation::{Ablation, Part, Without};
@@ -16,14 +18,12 @@ pub(crate) use seeds::{Run, Setting, Violation, run_seeds, try_run};
 
 use mechi_controller::api;
 use mechi_controller::api::change::{self, Deletion, Owner, Rules, UpdateScope};
-use mechi_controller::audit::watch::{History, Watcher};
 use mechi_controller::audit::{Auditor, Finding};
-use mechi_controller::cache::{Cached, Reflector, ReflectorCache, Request};
+use mechi_controller::cache::Cached;
 use mechi_controller::controllers::Now;
 use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::kv::memory::Memory;
 use mechi_controller::kv::{Error, KeyValue, Outcome, Txn, Write};
-use mechi_controller::queue::Priority;
 use mechi_controller::scheduler::amounts::Amounts;
 use mechi_controller::scheduler::filter::keeps_out;
 use mechi_controller::scheduler::table::Needs;
@@ -33,6 +33,8 @@ use mechi_controller::types::resource::Stored;
 use mechi_controller::types::time::Time;
 use mechi_controller::types::workload::ReplicaSet;
 use mechi_harness::rng::Rng;
+use mechi_runtime::simulation::{Cluster, START, Story};
+use replicas::{Planned, Probes};
 use serde_json::json;
 
 /// As in `mechi-control`. The system's allocator takes a seventh of a run.
@@ -52,9 +54,13 @@ pub(crate) struct Fixture {
     pub(crate) rng: Rng,
     pub(crate) store: Memory,
     pub(crate) auditor: Auditor,
-    /// The history, with which the updates of caches are compared.
-    history: History,
-    /// Violations in watches, journals and queues.
+    pub(crate) probes: Probes,
+    /// Executes a transaction of a role.
+    pub(crate) on_arrival: fn(&mut Self, &Planned) -> Result<Outcome, Error>,
+    /// A transaction that `on_arrival` keeps for later.
+    pub(crate) held: Option<Txn>,
+    story: Story,
+    /// Violations in journals and queues.
     pub(crate) found: Vec<Finding>,
     audited: i64,
     pub(crate) ms: u64,
@@ -73,14 +79,16 @@ pub(crate) struct Fixture {
 impl Fixture {
     pub(crate) fn new(Setting { seed, is_verbose, without }: Setting) -> Self {
         let (store, auditor) = (Memory::new(CLUSTER), Auditor::begin(CLUSTER, vec![], 1));
-        let (history, found) = (History::begin(&[], 1), Vec::new());
         let (rng, late) = (Rng::new(seed), Vec::new());
         let mut fixture = Self {
             rng,
             store,
             auditor,
-            history,
-            found,
+            probes: Probes::default(),
+            on_arrival: |fixture, planned| fixture.write(planned.by, &planned.txn),
+            held: None,
+            story: if is_verbose { Story::kept() } else { Story::default() },
+            found: Vec::new(),
             broken: None,
             audited: 1,
             ms: 0,
@@ -93,6 +101,35 @@ impl Fixture {
         fixture.make::<Namespace>(json!({"metadata": {"name": "a"}}));
         fixture.quiet = false;
         fixture
+    }
+
+    /// A cluster without replicas, whose faults follow from the fixture's seed.
+    pub(crate) fn cluster(&mut self) -> Cluster {
+        Cluster::new(self.rng.below(u64::MAX), None, self.story.clone())
+    }
+
+    /// Lets the replicas run for a time.
+    pub(crate) fn wait(&mut self, cluster: &mut Cluster, ms: u64) {
+        cluster.set_faults(!self.quiet);
+        let end_ms = self.ms + ms;
+        cluster.run_until(self, end_ms);
+    }
+
+    /// Lets the replicas run for a random time. Mostly that ends as soon as one has planned a transaction, so that the
+    /// user's next action meets it.
+    pub(crate) fn wait_for_race(&mut self, cluster: &mut Cluster) {
+        let ms_max = [100, 100, 100, 2_000][self.rng.below(4) as usize];
+        let end_ms = self.ms + self.rng.below(ms_max);
+        let last_plan =
+            if self.rng.below(4) == 0 { u64::MAX } else { self.probes.lock().plan_count + self.rng.below(3) };
+
+        cluster.set_faults(!self.quiet);
+        while self.probes.lock().plan_count <= last_plan && cluster.advance(self, end_ms) {}
+    }
+
+    /// Whether a liveness rule is expected, or no rule at all.
+    pub(crate) fn needs_rest(&self) -> bool {
+        self.without.is_none_or(|ablation| ablation.rules.first().is_none_or(|rule| rule.starts_with('L')))
     }
 
     /// Whether this step of a replica is removed.
@@ -113,12 +150,15 @@ impl Fixture {
     /// Prints what happens, in verbose runs.
     pub(crate) fn log(&self, text: impl FnOnce() -> String) {
         if self.is_verbose {
+            for line in self.story.take() {
+                println!("{line}");
+            }
             println!("{:6} ms, revision {:4}: {}", self.ms, self.store.revision(), text());
         }
     }
 
     pub(crate) fn now(&self) -> Now {
-        Now { ms: self.ms, time: Time(1_800_000_000 + (self.ms / 1_000) as i64) }
+        Now { ms: self.ms, time: Time((START.as_secs() + self.ms / 1_000) as i64) }
     }
 
     /// A random number below 10 that selects a fault; 9, which is none, once faults have ended.
@@ -141,11 +181,13 @@ impl Fixture {
 
     /// Passes new revisions to the auditor.
     pub(crate) fn audit(&mut self) {
+        if self.audited == self.store.revision() {
+            return;
+        }
         let (key, end) = (keys::ROOT.into(), keys::prefix_end(keys::ROOT).into());
         let batch =
             self.store.events(&key, &end, self.audited + 1, usize::MAX).expect("audited before it is compacted");
         self.audited = batch.through;
-        self.history.see(&batch);
         self.auditor.see(batch);
     }
 
@@ -154,45 +196,6 @@ impl Fixture {
         self.ms += ms;
         self.store.expire(self.ms);
         self.audit();
-    }
-
-    /// Updates a cache by a page of a list or some revisions of a watch. Returns the changes and their priority.
-    pub(crate) fn update_cache<M: ReflectorCache>(
-        &mut self,
-        reflector: &mut Reflector<M>,
-        copy: &mut M,
-        watcher: &mut Watcher,
-        revisions_max: usize,
-    ) -> Option<(M::Changes, Priority)> {
-        match reflector.next_request(copy) {
-            Request::List(range) => {
-                let page = self.store.range(&range);
-                match &page {
-                    Ok(page) => self.found.extend(self.history.listed(watcher, page)),
-                    Err(_) => watcher.relists(),
-                }
-                let listed = reflector.listed(copy, page).ok().flatten();
-                listed.map(|changes| (changes, Priority::Review))
-            }
-            Request::Watch(from) => {
-                let (key, end) = (keys::ROOT.into(), keys::prefix_end(keys::ROOT).into());
-                let events = self.store.events(&key, &end, from, revisions_max);
-                if let Ok(batch) = &events {
-                    self.found.extend(self.history.received(watcher, from, batch));
-                }
-                reflector.watched(copy, events).ok().map(|changes| (changes, Priority::Change))
-            }
-        }
-    }
-
-    /// Sends a replica's transaction, which may be lost, and so may its response.
-    pub(crate) fn deliver(&mut self, by: &str, txn: &Txn) -> Result<Outcome, Error> {
-        let fault = self.fault();
-        if fault == 0 {
-            return Err(Error::Unavailable("lost on its way".to_owned()));
-        }
-        let answer = self.write(by, txn);
-        if fault == 1 { Err(Error::Unknown("the answer was lost".to_owned())) } else { answer }
     }
 
     /// Executes a transaction and audits its revision.
@@ -235,14 +238,6 @@ impl Fixture {
         let (kept, desired) = (own.count(), set.desired_replicas());
         let text = || format!("{} keeps {kept} pods, and wants {desired}", set.metadata.name);
         ((kept as i64) < i64::from(desired)).then(|| ("surplus", text()))
-    }
-
-    /// Reads the current state of objects, except those that do not exist; empty if the response is lost.
-    pub(crate) fn read(&mut self, keys: &[ObjectKey]) -> Vec<KeyValue> {
-        if self.fault() == 0 {
-            return Vec::new();
-        }
-        keys.iter().filter_map(|key| self.store.get(key.to_string().as_bytes()).cloned()).collect()
     }
 
     /// A node on which a pending pod could preempt others, computed from the store alone; `None` also if the pod's
@@ -331,22 +326,16 @@ impl Fixture {
         }
     }
 
-    /// Writes an object without validation, guarded by its version, like a bind.
-    pub(crate) fn put<T: Rules>(&mut self, object: &Stored<T>, act: impl FnOnce(&mut T)) {
+    /// Writes an object without validation, like a bind.
+    pub(crate) fn put<T: Rules + 'static>(&mut self, object: &Stored<T>, act: impl FnOnce(&mut T)) {
         let mut new = object.to_object();
         act(&mut new);
-        self.send(Txn::new().guard(change::seen(object)).put(new.key().to_string(), new.to_stored()));
+        self.send(mechi_model::writes::put(Some(object), Some(&new)));
     }
 
     /// Removes the user's finalizer.
     pub(crate) fn release<T: Rules>(&mut self, object: &Stored<T>) {
         self.log(|| format!("{} is let go", object.key()));
         self.modify(object, UpdateScope::Spec, |new| new.meta_mut().finalizers.retain(|finalizer| finalizer != HOLD));
-    }
-
-    /// Compacts the store at one of the last revisions.
-    pub(crate) fn compact(&mut self) {
-        let revision = self.store.revision() - self.rng.below(5) as i64;
-        self.store.compact(revision);
     }
 }

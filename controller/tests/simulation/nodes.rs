@@ -243,13 +243,10 @@ impl Machines {
         }
     }
 
-    /// Lets time pass in steps, so that agents can renew their leases.
-    pub(crate) fn wait(&mut self, fixture: &mut Fixture, seconds: u64) {
-        for _ in 0..seconds / 2 {
-            fixture.ms += 2_000;
-            for n in (0..MACHINES).filter(|n| self.all[*n].state == State::Well).collect::<Vec<_>>() {
-                self.beat(fixture, n);
-            }
+    /// Lets the agents renew their leases, and do nothing else.
+    pub(crate) fn renew_leases(&mut self, fixture: &mut Fixture) {
+        for n in (0..MACHINES).filter(|n| self.all[*n].state == State::Well).collect::<Vec<_>>() {
+            self.beat(fixture, n);
         }
     }
 

@@ -42,8 +42,10 @@ pub(crate) fn run<W: Simulation>(setting: Setting) -> Result<(u64, u64), Violati
         simulation.step();
         simulation.fixture().check()?;
     }
-    rest(&mut simulation)?;
-    simulation.check_final_state();
+    if simulation.fixture().needs_rest() {
+        rest(&mut simulation)?;
+        simulation.check_final_state();
+    }
     Ok(simulation.fixture().auditor.looked_at())
 }
 

@@ -7,7 +7,7 @@
 use crate::clock::Clock;
 use crate::limits::EVENT_REPORTS_MAX;
 use crate::panics;
-use mechi_builtin::controllers::Event;
+use mechi_builtin::controllers::{Event, EventSink};
 use mechi_builtin::events::{Recorder, Request};
 use mechi_model::kv::Kv;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub struct Events {
     queue: Option<mpsc::Sender<Report>>,
 }
 
-/// The events of one call of [`Events::report`].
+/// The events that a role reports at one time.
 struct Report {
     component: &'static str,
     events: Vec<Event>,
@@ -44,13 +44,16 @@ impl Events {
         Self { queue: Some(tx) }
     }
 
-    /// Queues a component's events, or drops them if the queue is full.
-    pub fn report(&self, component: &'static str, events: Vec<Event>) {
-        if let Some(queue) = &self.queue
-            && !events.is_empty()
-        {
-            let _ = queue.try_send(Report { component, events });
-        }
+    /// Queues a role's events, or drops them if the queue is full.
+    pub fn sink(&self) -> EventSink {
+        let queue = self.queue.clone();
+        Box::new(move |component, events| {
+            if let Some(queue) = &queue
+                && !events.is_empty()
+            {
+                let _ = queue.try_send(Report { component, events });
+            }
+        })
     }
 }
 

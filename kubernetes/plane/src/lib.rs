@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | connect to the store | `store`, `migrate` |
 //! | take part in an election, and run a role as its leader | `election`, `replica` |
-//! | the roles | `scheduler`, `controllers`, with `selection` and `events` |
+//! | choose the controllers, and write their events | `selection`, `events` |
 //! | simulate nodes | `nodes`, with `shape` and `journal` |
 //! | check the store's history | `audit` |
 //! | run a whole control plane | `local` in one process, `demo` in several |
@@ -21,9 +21,7 @@ pub mod store;
 pub mod migrate;
 pub mod election;
 pub mod replica;
-pub mod scheduler;
 pub mod selection;
-pub mod controllers;
 pub mod nodes;
 pub mod shape;
 pub mod journal;

@@ -11,23 +11,14 @@ pub(crate) const MIGRATE_LEADER_POLL: Duration = Duration::from_millis(500);
 /// How long a migration waits for a leader to stop. A killed leader's lease lasts another 3 s.
 pub(crate) const MIGRATE_WAIT_MAX: Duration = Duration::from_secs(9);
 
-/// The most unparsable objects that the controllers log by name at once. The rest are only counted.
-pub(crate) const UNREADABLE_NAMED_MAX: usize = 10;
-
 /// The allowed TTLs of an election's lease. The lower bound is etcd's minimum.
 pub(crate) const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=3_600;
 
 /// Timeout of a request for the nodes' heartbeat.
 pub(crate) const HEARTBEAT_ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// The wait before a component that panicked is restarted, or a reconcile that panicked is repeated.
+/// The wait before a component that panicked is restarted.
 pub(crate) const PANIC_PAUSE: Duration = Duration::from_secs(1);
-
-/// The controllers' plans in flight.
-pub(crate) const PLANS_MAX: usize = 32;
-
-/// The most keys that the controllers reconcile in a row, so that the lease can be renewed in time.
-pub(crate) const KEYS_MAX: usize = 1_000;
 
 // Metrics, nodes, audits, and the control plane in memory.
 

@@ -1,5 +1,8 @@
 //! Runs a role on the library's loop, with the clock that tests can move, and starts it again after a panic.
 
+pub use mechi_builtin::controllers::role::Controllers;
+pub use mechi_builtin::scheduler::role::Scheduler;
+
 use crate::election::Election;
 use crate::{clock, panics};
 use mechi_model::kv::Kv;
@@ -13,6 +16,14 @@ use tokio::sync::watch;
 pub trait Component: Role {
     /// The name of its election.
     const NAME: &'static str;
+}
+
+impl Component for Controllers {
+    const NAME: &'static str = mechi_builtin::controllers::role::COMPONENT;
+}
+
+impl Component for Scheduler {
+    const NAME: &'static str = mechi_builtin::scheduler::COMPONENT;
 }
 
 /// Runs a replica until `stop`. After a panic it starts again with a role from `new_role`, as after a crash.

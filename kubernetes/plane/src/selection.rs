@@ -15,6 +15,11 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// The selected controllers.
+    pub fn reconcilers(&self) -> Vec<Reconciler> {
+        Reconciler::ALL.iter().copied().filter(|reconciler| self.has(reconciler.name())).collect()
+    }
+
     /// Whether a controller runs. A list that contains only exclusions selects all other controllers.
     pub fn has(&self, name: &str) -> bool {
         let is_included = self.controllers.iter().any(|item| item == "*" || item == name);

@@ -1,10 +1,10 @@
 //! The whole control plane in one process, on the store in memory: everything but the network.
 
 use crate::clock;
-use crate::controllers::Controllers;
 use crate::metrics::Metrics;
-use crate::scheduler::Scheduler;
+use crate::replica::{Controllers, Scheduler};
 use crate::{audit, nodes, replica};
+use mechi_builtin::controllers::reconciler::Reconciler;
 use mechi_builtin::simulated_nodes::{Fleet, NodeTemplate};
 use mechi_model::cache::{Cache, Changes};
 use mechi_model::client::change::{Deletion, UpdateScope};
@@ -38,8 +38,8 @@ impl Replica {
         let metrics = Arc::new(Metrics::default());
         let (kv, name, election) = (kv.clone(), identity.to_owned(), crate::election::Election::default());
         let (one, other) = (metrics.clone(), metrics.clone());
-        let scheduler = move || Scheduler::new(one.clone()).auditing(true);
-        let controllers = move || Controllers::new(other.clone());
+        let scheduler = move || Scheduler::new(Box::new(|_, _| {}), one.clone()).auditing(true);
+        let controllers = move || Controllers::new(Reconciler::ALL.to_vec(), Box::new(|_, _| {}), other.clone());
         let scheduler = replica::run(kv.clone(), scheduler, name.clone(), election, metrics.clone(), stopped.clone());
         let controllers = replica::run(kv, controllers, name, election, metrics.clone(), stopped);
         Self { stop, tasks: vec![tokio::spawn(scheduler), tokio::spawn(controllers)], metrics }
@@ -159,7 +159,6 @@ async fn a_deployment_is_created_scaled_and_deleted_across_changes_of_the_leader
     for metric in [
         "leader_election_master_status{name=\"controllers\"} 1",
         "mechi_control_queue_audits_total ",
-        "mechi_control_relists_total{cause=\"election\",copy=\"scheduler\"} ",
         "mechi_control_txns_total{component=\"controllers\",result=\"committed\"} ",
         "mechi_control_reconcile_duration_seconds_count{controller=\"deployment\"} ",
     ] {
@@ -194,7 +193,7 @@ impl Role for Fragile {
         Cache::default()
     }
 
-    fn election(_: &Cache) -> Option<&KeyValue> {
+    fn election<'a>(_: &'a Cache, _: &str) -> Option<&'a KeyValue> {
         None
     }
 

@@ -1,28 +1,23 @@
 //! The guards of the controllers and of the API, each with the rules that detect its removal.
 
 use super::Controllers;
-use super::simulation::{Ablation, Part, Without, ablation::ablations, run};
+use super::simulation::{Ablation, Without, ablation::ablations, run};
 use super::workloads::Workloads;
 use mechi_controller::keys::Kind;
-
-/// Whether it is the guard by which a ReplicaSet acts as a lock.
-fn locks(part: &Part<'_>) -> bool {
-    part.is("replicaset", "seen", Kind::ReplicaSet)
-}
 
 /// The guards of the controllers and of the API.
 const ABLATIONS: &[Ablation] = &[
     Ablation {
-        name: "ReplicaSet: its own version, when it creates or deletes pods",
-        rules: &["S5", "S8", "S4", "S7"],
-        why: "two controllers create or delete the same pods twice",
-        without: Without::Guard(|part| locks(part) && part.txn.writes().len() > 1),
+        name: "ReplicaSet: the stamp of its pods",
+        rules: &["S5", "surplus", "S6"],
+        why: "too many pods are created or deleted",
+        without: Without::Guard(|part| part.by == "replicaset" && part.is_stamp()),
     },
     Ablation {
-        name: "ReplicaSet: its own version, when it writes its status",
-        rules: &["S8", "S4"],
+        name: "ReplicaSet: its own version",
+        rules: &["S8", "S4", "S5", "S7"],
         why: "an old object overwrites the desired state, or appears again after its deletion",
-        without: Without::Guard(|part| locks(part) && part.txn.writes().len() == 1),
+        without: Without::Guard(|part| part.is("replicaset", "seen", Kind::ReplicaSet)),
     },
     Ablation {
         name: "ReplicaSet: the namespace's version, when it creates pods",
@@ -37,10 +32,10 @@ const ABLATIONS: &[Ablation] = &[
         without: Without::Guard(|part| part.is("replicaset", "absent", Kind::Pod)),
     },
     Ablation {
-        name: "ReplicaSet: the versions of the remaining pods, when it deletes others",
-        rules: &["surplus", "S6"],
-        why: "two controllers each delete surplus pods, but different ones, so too few remain",
-        without: Without::Guard(|part| part.is("replicaset", "seen", Kind::Pod) && !part.writes()),
+        name: "API: the touch of a stamp",
+        rules: &["surplus", "S5", "S6"],
+        why: "a ReplicaSet deletes a pod as surplus although a user has deleted another",
+        without: Without::Write(|part| part.by == "user" && part.is_stamp()),
     },
     Ablation {
         name: "ReplicaSet: the version of a pod that it deletes or adopts",
@@ -55,10 +50,12 @@ const ABLATIONS: &[Ablation] = &[
         without: Without::Guard(|part| part.is("deployment", "seen", Kind::Deployment)),
     },
     Ablation {
-        name: "Deployment: the versions of the ReplicaSets that it counted",
+        name: "Deployment: the stamp and the versions of its ReplicaSets",
         rules: &["S6", "S8", "S4", "S7"],
         why: "an old state of a ReplicaSet is written, or there are more pods than `maxSurge` allows",
-        without: Without::Guard(|part| part.is("deployment", "seen", Kind::ReplicaSet) && part.txn.writes().len() > 1),
+        without: Without::Guard(|part| {
+            part.guards("deployment", "seen") && (part.is_stamp() || part.kind() == Some(Kind::ReplicaSet))
+        }),
     },
     Ablation {
         name: "Deployment: the namespace's version, when it creates a ReplicaSet",
@@ -91,24 +88,10 @@ const ABLATIONS: &[Ablation] = &[
         without: Without::Guard(|part| part.is("namespace", "seen", Kind::Namespace) && !part.writes()),
     },
     Ablation {
-        name: "Garbage collector: the version of an object that it deletes",
-        rules: &["S1", "S4", "S7"],
-        why: "an old state of the object is written, marked as terminating",
-        without: Without::Guard(|part| part.guards("collector", "seen") && is_garbage(part)),
-    },
-    Ablation {
-        name: "Garbage collector: the versions of an owner and the dependents that it orphans",
+        name: "Garbage collector: the version of an object that it writes",
         rules: &["S1", "S4", "S7", "S8"],
-        why: "an old state of a dependent is written, with the reference to its owner removed",
-        without: Without::Guard(|part| part.guards("collector", "seen") && !is_garbage(part)),
-    },
-    Ablation {
-        name: "Garbage collector: the absence of the owner",
-        rules: &[],
-        why: "a deleted owner never returns, and the object's version covers its owner references",
-        without: Without::Guard(|part| {
-            part.by == "collector" && part.guard.is_some_and(|guard| matches!(guard.name(), "absent" | "alive"))
-        }),
+        why: "an old state is written, marked as terminating or without its owner",
+        without: Without::Guard(|part| part.guards("collector", "seen") && part.kind().is_some()),
     },
     Ablation {
         name: "API: the absence of a new object's name",
@@ -142,7 +125,7 @@ const ABLATIONS: &[Ablation] = &[
     },
     Ablation {
         name: "Node: its own version, when it is written",
-        rules: &["S12", "L1"],
+        rules: &["L1", "S12"],
         why: "an old state with a NoExecute taint is written, or a deleted node appears again",
         without: Without::Guard(|part| part.is("node", "seen", Kind::Node) && part.writes()),
     },
@@ -187,16 +170,16 @@ const ABLATIONS: &[Ablation] = &[
 /// The guards of the controllers whose kinds have no struct.
 const OF_WORKLOADS: &[Ablation] = &[
     Ablation {
-        name: "Job: its own version",
+        name: "Job: the stamp of its pods, and its own version",
         rules: &["S17", "S4", "S7", "L1"],
         why: "two controllers create the same pods twice, or an old state is written",
-        without: Without::Guard(|part| part.by == "job" && part.is_of("jobs.batch")),
+        without: Without::Guard(|part| part.by == "job" && (part.is_stamp() || part.is_of("jobs.batch"))),
     },
     Ablation {
-        name: "CronJob: its own version",
+        name: "CronJob: the stamp of its Jobs, and its own version",
         rules: &["S17", "S4", "S7", "L1"],
         why: "a Job starts against the concurrency policy, or an old state is written",
-        without: Without::Guard(|part| part.by == "cronjob" && part.is_of("cronjobs.batch")),
+        without: Without::Guard(|part| part.by == "cronjob" && (part.is_stamp() || part.is_of("cronjobs.batch"))),
     },
     Ablation {
         name: "StatefulSet: its own version",
@@ -211,10 +194,10 @@ const OF_WORKLOADS: &[Ablation] = &[
         without: Without::Guard(|part| part.is("statefulset", "absent", Kind::Pod)),
     },
     Ablation {
-        name: "DaemonSet: its own version",
-        rules: &["S18", "S4", "S7", "L1"],
-        why: "a node gets two pods, or an old state is written",
-        without: Without::Guard(|part| part.by == "daemonset" && part.is_of("daemonsets.apps")),
+        name: "DaemonSet: the stamp of its pods",
+        rules: &["S18"],
+        why: "a node gets two pods",
+        without: Without::Guard(|part| part.by == "daemonset" && part.is_stamp()),
     },
     Ablation {
         name: "Volumes: the version of a volume",
@@ -227,11 +210,6 @@ const OF_WORKLOADS: &[Ablation] = &[
 #[test]
 fn ablations_of_the_workload_controllers_are_detected() {
     ablations("Workloads and volumes", run::<Workloads>, OF_WORKLOADS);
-}
-
-/// Whether a transaction of the garbage collector deletes garbage: it guards that the owners are gone.
-fn is_garbage(part: &Part<'_>) -> bool {
-    part.txn.guards().iter().any(|guard| matches!(guard.name(), "absent" | "alive"))
 }
 
 /// `MECHI_UPDATE=1` updates the table in docs/internals/ablations.md.

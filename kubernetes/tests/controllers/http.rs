@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+const STAMPS: &str = "/mechi-control/_coord/stamp/";
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 /// The kinds that these users write: each with the path of its collection.
@@ -195,6 +196,12 @@ pub(crate) fn check_final_state(store: &Memory) {
         for owner in object["metadata"]["ownerReferences"].as_array().into_iter().flatten() {
             assert!(uids.contains(&&owner["uid"]), "L2: {key} has a deleted owner");
         }
+    }
+    let stamps =
+        store.range(&Range { key: STAMPS.into(), end: prefix_end(STAMPS).into(), ..Range::default() }).unwrap();
+    for stamp in stamps.items {
+        let has_workload = uids.iter().any(|uid| stamp.key.ends_with(uid.as_str().unwrap().as_bytes()));
+        assert!(has_workload, "L2: {:?} has outlived its workload", stamp.key);
     }
     let has = |key: &str| all.contains_key(&format!("{ROOT}{key}"));
     assert_eq!(has("namespaces/a"), has("serviceaccounts/a/default"), "L1: a namespace has its default account");

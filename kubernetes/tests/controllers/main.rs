@@ -1,5 +1,5 @@
-//! Simulates three replicas of the controllers with crashes, delays, lost messages and compactions, and machines that
-//! fail. The auditor checks every revision, and in the end the desired state must be reached.
+//! Simulates three replicas of the controllers, and machines that fail. Each replica has an election of its own, so all
+//! act at once. The auditor checks every revision, and in the end the desired state must be reached.
 //!
 //! `MECHI_TEST_SEED=7` runs one seed and prints what happens.
 
@@ -11,48 +11,34 @@ mod http;
 mod workloads;
 mod ablations;
 
-use mechi_controller::api::change::{Deletion, UpdateScope, attempt, generated};
-use mechi_controller::audit::watch::Watcher;
-use mechi_controller::cache::{Cache, Reflector};
-use mechi_controller::controllers::Event;
-use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult, Task};
+use mechi_controller::api::change::{Deletion, UpdateScope};
 use mechi_controller::controllers::reconciler::Reconciler;
+use mechi_controller::controllers::role;
+use mechi_controller::elect::Elector;
 use mechi_controller::events::{self, Recorder};
 use mechi_controller::keys::{self, Kind, ObjectKey};
-use mechi_controller::kv::{Error, Range, Txn};
+use mechi_controller::kv::{Error, Guard, Range};
 use mechi_controller::types::event::Event as EventObject;
 use mechi_controller::types::meta::ObjectMeta;
 use mechi_controller::types::node::{Namespace, Node};
 use mechi_controller::types::pod::Pod;
-use mechi_controller::types::resource::Stored;
+use mechi_controller::types::resource::{Resource as _, Stored};
 use mechi_controller::types::workload::{Deployment, ReplicaSet};
+use mechi_runtime::metrics::Metrics;
+use mechi_runtime::simulation::{Cluster, LEASE_MS};
 use nodes::{LEAVE, Machines};
 use serde_json::json;
+use simulation::replicas::{Inspector, Probe};
 use simulation::{Fixture, HOLD, Setting, Simulation, run, run_seeds};
+use std::sync::Arc;
 
 const REPLICAS: usize = 3;
 
-/// A replica of the controllers. There is no leader: all act at the same time.
-struct Replica {
-    reflector: Reflector<Cache>,
-    cache: Cache,
-    dispatcher: Dispatcher,
-    watcher: Watcher,
-    recorder: Recorder,
-    /// Plans with their remaining transactions in order, and the events to record once they are committed.
-    busy: Vec<(Task, Vec<Txn>, Vec<Event>)>,
-}
+struct Authors;
 
-impl Replica {
-    fn new(name: u64) -> Self {
-        Self {
-            reflector: Reflector::default(),
-            cache: Cache::default(),
-            dispatcher: Dispatcher::new(Reconciler::ALL.to_vec()),
-            watcher: Watcher::default(),
-            recorder: Recorder::new(&format!("controllers-{name}")),
-            busy: Vec::new(),
-        }
+impl Inspector<role::Controllers> for Authors {
+    fn author(&self, role: &role::Controllers, id: u64) -> &'static str {
+        role.task_of(id).expect("it is in flight").0.name()
     }
 }
 
@@ -64,8 +50,8 @@ struct Controllers {
     user: fn(&mut Self),
     /// The kind of workload that the users of `workloads` prefer.
     focus: u64,
-    created: u64,
-    replicas: Vec<Replica>,
+    cluster: Cluster,
+    recorder: Recorder,
 }
 
 impl Controllers {
@@ -182,45 +168,41 @@ impl Controllers {
         }
     }
 
-    /// A pod that a ReplicaSet's transaction in flight guards and does not write.
-    fn pod_that_a_plan_keeps(&self) -> Option<Stored<Pod>> {
-        let plans = self.replicas.iter().flat_map(|replica| &replica.busy);
-        let txns = plans.filter(|(task, ..)| task.0.name() == "replicaset").flat_map(|(_, txns, _)| txns);
-        let guards = txns.flat_map(|txn| {
-            txn.guards().iter().filter(|guard| txn.writes().iter().all(|write| write.key() != guard.key()))
-        });
+    /// A pod that a ReplicaSet's transaction in flight leaves alone while it deletes another.
+    fn pod_that_a_plan_keeps(&mut self) -> Option<Stored<Pod>> {
+        let plans = self.fixture.probes.on_their_way();
+        let txn = &plans.iter().rfind(|plan| plan.by == "replicaset")?.txn;
 
-        let mut keys = guards.filter_map(|guard| ObjectKey::parse(guard.key())).filter(|key| key.kind == Kind::Pod);
-        keys.find_map(|key| self.fixture.stored::<Pod>(key.namespace(), key.name()))
+        let pods = self.fixture.all::<Pod>();
+        let is_written = |pod: &&Stored<Pod>| txn.write_of(pod.key().to_string().as_bytes()).is_some();
+        let owner = pods.iter().find(is_written)?.metadata.controller();
+        let kept = pods.iter().find(|pod| pod.is_active() && pod.metadata.controller() == owner && !is_written(pod));
+        kept.filter(|_| self.fixture.rng.below(2) == 0).cloned()
     }
 
     /// A user takes a name that a controller is about to use, for an object that is terminating at once and kept by a
     /// finalizer.
     fn take_name(&mut self) {
-        let plans = self.replicas.iter().flat_map(|replica| &replica.busy).flat_map(|(_, txns, _)| txns);
-        let written = plans.flat_map(Txn::writes).filter_map(|write| ObjectKey::parse(write.key()));
-        let names: Vec<ObjectKey> = written.filter(|key| key.kind == Kind::ReplicaSet).collect();
-        let metadata = |name: &String| json!({"name": name, "namespace": "a", "finalizers": [HOLD]});
+        let plans = self.fixture.probes.on_their_way();
+        let guards = plans.iter().rev().flat_map(|plan| plan.txn.guards());
+        let absent = guards.filter(|guard| matches!(guard, Guard::Absent { .. }));
+        let Some(key) = absent.filter_map(|guard| ObjectKey::parse(guard.key())).next() else { return };
+
+        let name = key.name();
+        let metadata = json!({"name": name, "namespace": "a", "finalizers": [HOLD]});
         let spec = json!({"containers": [{"name": "c", "image": "1"}]});
-        if self.fixture.rng.below(2) == 0 {
-            let Some(set) = self.fixture.pick::<ReplicaSet>() else { return };
-            let name = generated(&format!("{}-", set.metadata.name), attempt(set.created, set.modified, 0));
-            self.fixture.log(|| format!("a user takes the name {name}"));
-            self.fixture.make::<Pod>(json!({"metadata": metadata(&name), "spec": spec}));
-            if let Some(pod) = self.fixture.stored::<Pod>("a", &name) {
+        self.fixture.log(|| format!("a user takes the name {name}"));
+        if key.kind == Kind::Pod && self.fixture.stored::<Pod>("a", name).is_none() {
+            self.fixture.make::<Pod>(json!({"metadata": metadata, "spec": spec}));
+            if let Some(pod) = self.fixture.stored::<Pod>("a", name) {
                 self.fixture.delete(&pod, &Deletion::default());
             }
-        } else if !names.is_empty() {
-            let name = names[self.fixture.rng.below(names.len() as u64) as usize].name().to_owned();
-            if self.fixture.stored::<ReplicaSet>("a", &name).is_some() {
-                return;
-            }
-            self.fixture.log(|| format!("a user takes the name {name}"));
-            self.fixture.make::<ReplicaSet>(json!({"metadata": metadata(&name), "spec": {
+        } else if key.kind == Kind::ReplicaSet && self.fixture.stored::<ReplicaSet>("a", name).is_none() {
+            self.fixture.make::<ReplicaSet>(json!({"metadata": metadata, "spec": {
                 "replicas": 0, "selector": {"matchLabels": {"app": "none"}},
                 "template": {"metadata": {"labels": {"app": "none"}}, "spec": spec},
             }}));
-            if let Some(set) = self.fixture.stored::<ReplicaSet>("a", &name) {
+            if let Some(set) = self.fixture.stored::<ReplicaSet>("a", name) {
                 self.fixture.delete(&set, &Deletion::default());
             }
         }
@@ -239,76 +221,30 @@ impl Controllers {
         }
     }
 
-    /// A replica's cache receives an update.
-    fn update_cache(&mut self, n: usize, revisions_max: usize) {
-        let replica = &mut self.replicas[n];
-        let changes =
-            self.fixture.update_cache(&mut replica.reflector, &mut replica.cache, &mut replica.watcher, revisions_max);
-        if let Some((changes, priority)) = changes {
-            replica.dispatcher.changed(&replica.cache, &changes, priority);
+    /// Records the controllers' events, and writes some.
+    fn write_events(&mut self) {
+        let (now, fault) = (self.fixture.now(), self.fixture.fault());
+        for (component, events) in std::mem::take(&mut self.fixture.probes.lock().events) {
+            self.recorder.record(component, &events, now);
         }
-    }
 
-    /// A replica reconciles keys until one needs a write, and sends that plan's transactions.
-    fn plan(&mut self, n: usize) {
-        let now = self.fixture.now();
-        let replica = &mut self.replicas[n];
-        if !replica.reflector.is_watching() || replica.busy.len() >= 4 {
-            return;
-        }
-        while let Some((work, plan)) = replica.dispatcher.next(&replica.cache, now) {
-            if !plan.is_empty() {
-                return replica.busy.push((work, plan.txns, plan.notes));
-            }
-            replica.dispatcher.ended(&work, &PlanResult::Written(None), now);
-        }
-    }
-
-    /// A transaction reaches the store or is lost, and so does its response.
-    fn deliver(&mut self, n: usize) {
-        let busy = self.replicas[n].busy.len() as u64;
-        if busy == 0 {
-            return;
-        }
-        let which = self.fixture.rng.below(busy) as usize;
-        let (work, txn) = {
-            let (work, txns, _) = &mut self.replicas[n].busy[which];
-            (work.clone(), txns.remove(0))
-        };
-        let answer = self.fixture.deliver(work.0.name(), &txn);
-        self.fixture.log(|| format!("replica {n}, {:?} of {}: {answer:?}", work.0, work.1.name()));
-        let ended = PlanResult::of(&answer);
-        let is_last = self.replicas[n].busy[which].1.is_empty();
-        if is_last || !matches!(ended, PlanResult::Written(_)) {
-            let (_, _, notes) = self.replicas[n].busy.remove(which);
-            let now = self.fixture.now();
-            self.replicas[n].dispatcher.ended(&work, &ended, now);
-            if matches!(ended, PlanResult::Written(_)) {
-                self.replicas[n].recorder.record(work.0.component(), &notes, now);
-            }
-        }
-    }
-
-    /// A replica writes events.
-    fn write_events(&mut self, n: usize) {
-        let (ms, fault) = (self.fixture.ms, self.fixture.fault());
         let lost = || Error::Unknown("lost".to_owned());
-        match self.replicas[n].recorder.next_request(ms) {
+        match self.recorder.next_request(now.ms) {
             None => {}
             Some(events::Request::Grant(ttl)) => {
-                let lease = self.fixture.store.grant(ttl, ms);
-                self.replicas[n].recorder.granted(if fault == 0 { Err(lost()) } else { Ok(lease) }, ms, ms);
+                let lease = self.fixture.store.grant(ttl, now.ms);
+                self.recorder.granted(if fault == 0 { Err(lost()) } else { Ok(lease) }, now.ms, now.ms);
             }
             Some(events::Request::Write(txn)) => {
                 let answer = self.fixture.write("events", &txn);
-                self.replicas[n].recorder.written(&if fault == 0 { Err(lost()) } else { answer }, ms);
+                self.recorder.written(&if fault == 0 { Err(lost()) } else { answer }, now.ms);
             }
         }
     }
 
     /// All events are written and valid.
     fn check_events(&self) {
-        assert!(self.replicas.iter().all(|replica| replica.recorder.waiting() == 0), "L4: somebody has more to tell");
+        assert!(self.recorder.waiting() == 0, "L4: somebody has more to tell");
         let range = Range { key: keys::EVENTS.into(), end: keys::prefix_end(keys::EVENTS).into(), ..Range::default() };
         for item in self.fixture.store.range(&range).expect("now").items {
             let event: EventObject = serde_json::from_slice(&item.value).expect("an event");
@@ -319,21 +255,23 @@ impl Controllers {
 }
 
 impl Simulation for Controllers {
-    const STEPS: usize = 500;
+    const STEPS: usize = 160;
     const IDLE_ROUNDS: usize = 300;
 
     fn new(setting: Setting) -> Self {
-        let replicas = (0..REPLICAS as u64).map(Replica::new).collect();
-        let (fixture, machines) = (Fixture::new(setting), Machines::new());
-        Self {
-            fixture,
-            machines,
-            kubectl: http::Users::new(),
-            user: Self::user,
-            focus: 0,
-            created: REPLICAS as u64,
-            replicas,
+        let mut fixture = Fixture::new(setting);
+        let mut cluster = fixture.cluster();
+        for number in 0..REPLICAS {
+            let probes = fixture.probes.clone();
+            cluster.start(move || {
+                let role = role::Controllers::new(Reconciler::ALL.to_vec(), probes.sink(), Arc::new(Metrics::off()));
+                let elector = Elector::new(&format!("controllers-{number}"), "", LEASE_MS);
+                (Probe { role, inspector: Authors, probes: probes.clone() }, elector)
+            });
         }
+
+        let (machines, kubectl, recorder) = (Machines::new(), http::Users::new(), Recorder::new("controllers"));
+        Self { fixture, machines, kubectl, user: Self::user, focus: 0, cluster, recorder }
     }
 
     fn fixture(&mut self) -> &mut Fixture {
@@ -341,47 +279,19 @@ impl Simulation for Controllers {
     }
 
     fn step(&mut self) {
-        let n = self.fixture.rng.below(REPLICAS as u64) as usize;
-        let ms = self.fixture.rng.below(20);
-        self.fixture.tick(ms);
-        match self.fixture.rng.below(104) {
-            100.. => self.kubectl.act(&mut self.fixture),
-            0..6 => (self.user)(self),
-            6..8 => self.fixture.arrive(),
-            8..18 => {
+        self.fixture.wait_for_race(&mut self.cluster);
+        match self.fixture.rng.below(32) {
+            0..4 => self.kubectl.act(&mut self.fixture),
+            4..10 => (self.user)(self),
+            10..12 => self.fixture.arrive(),
+            12..22 => {
                 let machine = self.fixture.rng.below(nodes::MACHINES as u64) as usize;
                 self.machines.agent(&mut self.fixture, machine, 2);
             }
-            18..22 => nodes::bind(&mut self.fixture),
-            22..24 => self.release_held(),
-            24..46 => self.update_cache(n, 1),
-            46..64 => self.plan(n),
-            64..86 => self.deliver(n),
-            86..88 => self.write_events(n),
-            88..90 => self.machines.inject_fault(&mut self.fixture),
-            90..93 => {
-                self.fixture.log(|| format!("replica {n} crashes"));
-                // Its transactions in flight may still reach the store.
-                let late: Vec<(Task, Txn)> = std::mem::take(&mut self.replicas[n].busy)
-                    .into_iter()
-                    .filter_map(|(work, txns, _)| Some((work, txns.into_iter().next()?)))
-                    .collect();
-                self.created += 1;
-                self.replicas[n] = Replica::new(self.created);
-                for (work, txn) in late {
-                    if self.fixture.rng.below(2) == 0 {
-                        let _ = self.fixture.write(work.0.name(), &txn);
-                    }
-                }
-            }
-            93..96 => {
-                self.fixture.compact();
-            }
-            96..98 => {
-                self.replicas[n].reflector.relist();
-                self.replicas[n].watcher.relists();
-            }
-            _ => self.fixture.ms += self.fixture.rng.below(6_000),
+            22..26 => nodes::bind(&mut self.fixture),
+            26..28 => self.release_held(),
+            28..30 => self.write_events(),
+            _ => self.machines.inject_fault(&mut self.fixture),
         }
     }
 
@@ -390,23 +300,17 @@ impl Simulation for Controllers {
     }
 
     fn round(&mut self, idle: usize) -> bool {
-        // Longer than the longest backoff.
-        if idle == 100 {
-            self.machines.wait(&mut self.fixture, 62);
-        }
-        self.fixture.tick(50);
+        // These rounds together are longer than the longest backoff.
+        let ms = if (100..131).contains(&idle) { 2_000 } else { 50 };
+        self.fixture.wait(&mut self.cluster, ms);
         self.machines.all(&mut self.fixture);
         if idle == 0 {
             self.release_held();
             nodes::bind(&mut self.fixture);
         }
-        for n in 0..REPLICAS {
-            self.update_cache(n, usize::MAX);
-            self.plan(n);
-            self.deliver(n);
-            self.write_events(n);
-        }
-        self.replicas.iter().all(|replica| replica.busy.is_empty())
+
+        self.write_events();
+        !self.cluster.is_busy()
     }
 
     fn check_final_state(&mut self) {

@@ -38,6 +38,21 @@ fn apply(world: &mut Controllers, collection: &str, resource: &str, spec: Value,
     world.kubectl.send(&mut world.fixture, "POST", collection, &json!({"metadata": {"name": "x"}, "spec": spec}));
 }
 
+/// Lets 40 s pass. Now and then a user deletes the CronJob just as its controller writes it.
+fn wait_for_schedule(world: &mut Controllers) {
+    let end_ms = world.fixture.ms + 40_000;
+    while world.fixture.ms < end_ms {
+        world.fixture.wait_for_race(&mut world.cluster);
+        world.machines.renew_leases(&mut world.fixture);
+
+        let is_planned = world.fixture.probes.last_author() == Some("cronjob");
+        if is_planned && world.fixture.rng.below(16) == 0 {
+            let options = json!({"propagationPolicy": "Foreground"});
+            return world.kubectl.send(&mut world.fixture, "DELETE", &format!("{CRON_JOBS}/x"), &options);
+        }
+    }
+}
+
 fn user(world: &mut Controllers) {
     let [a, b, c, d] = [(); 4].map(|()| world.fixture.rng.below(12));
     let either = |number: u64, one: &str, other: &str| json!(if number.is_multiple_of(2) { one } else { other });
@@ -60,7 +75,7 @@ fn user(world: &mut Controllers) {
                 "jobTemplate": {"spec": {"backoffLimit": 1, "template": template("cron", 0, "Never")}},
             });
             apply(world, CRON_JOBS, "cronjobs.batch", spec, &["concurrencyPolicy", "suspend"]);
-            world.machines.wait(&mut world.fixture, 40);
+            wait_for_schedule(world);
         }
         2 => {
             let claim = json!({"metadata": {"name": "data"}, "spec": {
@@ -127,7 +142,7 @@ fn succeed(fixture: &mut Fixture) {
 }
 
 impl Simulation for Workloads {
-    const STEPS: usize = 900;
+    const STEPS: usize = 290;
     const IDLE_ROUNDS: usize = Controllers::IDLE_ROUNDS;
 
     fn new(setting: Setting) -> Self {

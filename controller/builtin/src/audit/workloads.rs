@@ -143,6 +143,7 @@ fn check_parallelism(cache: &Cache, job: View<'_>) -> Result<(), String> {
 fn check_concurrency(cache: &Cache, cron_job: View<'_>) -> Result<(), String> {
     let active = cache
         .any_dependents(&cron_job.meta.uid)
+        .map(|(key, _)| key)
         .filter(|key| key.resource() == JOBS)
         .filter_map(|key| cache.view(key))
         .filter(|job| cron_job::is_active(job))

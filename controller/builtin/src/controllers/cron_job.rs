@@ -1,13 +1,12 @@
 //! The CronJob controller: creates a Job at each time of a schedule, and trims the history of finished Jobs.
 //!
-//! It **watches** CronJobs and their Jobs, and requeues a CronJob for its next scheduled time. It **writes** Jobs and
-//! the CronJob's status. If several scheduled times have passed since the last Job, only the latest gets one.
+//! It writes Jobs and the CronJob's status, and requeues a CronJob for its next scheduled time. If several scheduled times have passed since the last Job, only the latest gets one.
 //!
 //! # Stale caches and crashes
 //!
 //! One [`Step`], which is a single transaction, creates the Job and stores its time as `lastScheduleTime`, so a crash
-//! can neither repeat nor skip a run. The step fails if the cache has missed an earlier step for this CronJob, so a
-//! stale cache cannot get around the concurrency policy.
+//! can neither repeat nor skip a run. Reading the Jobs guards their stamp, so a stale cache cannot get around
+//! the concurrency policy.
 
 use super::fields::{self, add_seconds, time_at};
 use super::job::final_condition;
@@ -26,8 +25,8 @@ use std::cmp::Reverse;
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 /// Reconciles a CronJob.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::locking(cache, key, now, reconcile_cron_job)
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::run(cache, key, now, reconcile_cron_job)
 }
 
 fn reconcile_cron_job(step: &mut Step<'_>) {

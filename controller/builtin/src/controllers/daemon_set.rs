@@ -1,15 +1,13 @@
 //! The DaemonSet controller: keeps one pod on each node that its template fits.
 //!
-//! It **watches** DaemonSets, their pods and revisions, pods without a controller, and the labels and taints of nodes.
-//! It **writes** pods, revisions and the set's status. It binds no pod itself: an affinity pins each pod to its node,
-//! and the scheduler binds it.
+//! It writes pods, revisions and the set's status. It binds no pod itself: an affinity pins each pod to its node, and the
+//! scheduler binds it.
 //!
 //! # Stale caches and crashes
 //!
-//! Each [`Step`] is one transaction, which fails if the cache has missed an earlier step for this set. So two
-//! controllers cannot both create a pod for one node. A rolling update also guards the ready pods that must stay
-//! available. Nodes are not guarded: if the cache is stale and a pod is made for a node that is gone or no longer fits,
-//! the scheduler does not bind it, and a later step deletes it.
+//! Reading the pods guards their stamp, so two controllers cannot both create a pod for one node. The list of nodes only
+//! advises: if the cache is stale and a pod is made for a node that is gone or no longer fits, the scheduler does not
+//! bind it, and a later step deletes it.
 
 use super::fields;
 use super::pods::{count_or_percentage, label, replaceable_from};
@@ -42,8 +40,8 @@ const MAX_SURGE: &str = "spec.updateStrategy.rollingUpdate.maxSurge";
 const MAX_UNAVAILABLE: &str = "spec.updateStrategy.rollingUpdate.maxUnavailable";
 
 /// Reconciles a DaemonSet.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::locking(cache, key, now, reconcile_set)
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::run(cache, key, now, reconcile_set)
 }
 
 fn reconcile_set(step: &mut Step<'_>) {
@@ -62,7 +60,7 @@ fn reconcile_set(step: &mut Step<'_>) {
     layout.delete_surplus(step);
     if layout.fill_empty_nodes(step, &template) {
         layout.rolling_update(step, &template);
-        step.guard_remaining_pods();
+        step.rely_on_readiness();
     }
 
     let pods = step.pods();

@@ -1,15 +1,16 @@
-//! The work queue of all controllers: queues the keys that a change concerns, and reconciles them one by one.
+//! The work queue of all controllers: queues the keys that have read what a change affects, and reconciles them.
 //!
 //! A key is never reconciled while its last plan is still in flight. After a write or a refusal, the key also waits
 //! until the cache has reached that revision: a plan from an older cache would only be refused.
 
 use super::reconciler::Reconciler;
-use super::{InvolvedObject, Now, Plan, triggers};
+use super::{InvolvedObject, Now, Plan, subjects};
 use mechi_model::cache::{Cache, Changes, ReflectorCache as _};
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Outcome, Revision};
 use mechi_model::limits::HEARTBEAT_MS;
-use mechi_model::queue::{Priority, Queue};
+use mechi_model::queue::Priority;
+use mechi_runtime::work::Work;
 use std::collections::BTreeSet;
 
 /// A controller and the key that it reconciles.
@@ -90,7 +91,7 @@ impl PlanResult {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Dispatcher {
-    queue: Queue<Task>,
+    pub(super) work: Work<Task>,
     enabled: BTreeSet<Reconciler>,
     /// When the replica became the leader: at [`Dispatcher::leads`], or else at the first reconcile.
     leader_since_ms: Option<u64>,
@@ -99,48 +100,49 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// A dispatcher for these controllers.
     pub fn new(enabled: impl IntoIterator<Item = Reconciler>) -> Self {
-        Self { queue: Queue::default(), enabled: enabled.into_iter().collect(), leader_since_ms: None }
+        Self { work: Work::default(), enabled: enabled.into_iter().collect(), leader_since_ms: None }
     }
 
-    /// Queues everything that the cache's last update affects. With `Priority::Review`, it also queues the objects of
-    /// the kinds that are cached as JSON, which `changes` does not list.
+    /// Queues everything that the cache's last update affects. With `Priority::Review`, it queues all objects.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes, priority: Priority) {
-        triggers::route(cache, changes, priority, &mut |reconciler, key, priority| {
+        cache.changed_topics(changes, |topic| self.work.changed(topic, priority));
+
+        let mut found = |reconciler, key: &ObjectKey| {
             if self.enabled.contains(&reconciler) {
-                self.queue.add((reconciler, key.clone()), priority);
+                self.work.queue.add((reconciler, key.clone()), priority);
             }
-        });
-        self.queue.reached(cache.at());
+        };
+        if priority == Priority::Review {
+            subjects::all(cache, &mut found);
+        } else {
+            subjects::of_update(cache, changes, &mut found);
+        }
+        self.work.reached(cache.at());
     }
 
-    /// Reconciles the next key. Returns it with its plan.
+    /// Reconciles the next key. Returns it with its plan, whose transaction guards what the controller has read.
     pub fn next(&mut self, cache: &Cache, now: Now) -> Option<(Task, Plan)> {
-        self.next_with(cache, now, |reconcile| reconcile())
-    }
-
-    /// Like [`Dispatcher::next`], but `run` calls the reconciler, and may catch its panic.
-    #[doc(hidden)]
-    pub fn next_with(
-        &mut self,
-        cache: &Cache,
-        now: Now,
-        run: impl FnOnce(&dyn Fn() -> Plan) -> Plan,
-    ) -> Option<(Task, Plan)> {
-        let task = self.queue.take(now.ms)?;
+        let task = self.work.queue.take(now.ms)?;
         let (reconciler, key) = &task;
 
         // Nodes may have lost their connection together with the former leader. Give them time to send a heartbeat
         // before any pod is evicted.
         let leader_since_ms = *self.leader_since_ms.get_or_insert(now.ms);
         let evictions_from_ms = leader_since_ms + HEARTBEAT_MS;
-        let mut plan = run(&|| reconciler.reconcile(cache, key, now, evictions_from_ms));
+        let (mut plan, mut topics) = reconciler.plan(cache, key, now, evictions_from_ms);
+
+        // A subject that returns is found again.
+        if plan.is_empty() && plan.again_ms.is_none() && cache.any(key).is_none() {
+            topics.clear();
+        }
+        self.work.set_reads(&task, topics);
 
         for event in &mut plan.notes {
             event.about.get_or_insert_with(|| InvolvedObject::of(cache, key));
         }
         if let Some(again_ms) = plan.again_ms {
             // A key that is due at once would keep the caller's loop from ending.
-            self.queue.add_at(task.clone(), again_ms.max(now.ms + 1));
+            self.work.queue.add_at(task.clone(), again_ms.max(now.ms + 1));
         }
         Some((task, plan))
     }
@@ -148,14 +150,14 @@ impl Dispatcher {
     /// Takes the outcome of a plan.
     pub fn ended(&mut self, task: &Task, result: &PlanResult, now: Now) {
         match *result {
-            PlanResult::Written(None) => self.queue.done(task, None),
+            PlanResult::Written(None) => self.work.queue.done(task, None),
             // A committed plan may have been only one step of several, so the key is reconciled again in both cases.
             PlanResult::Written(Some(revision)) | PlanResult::Refused(revision) => {
-                self.queue.add(task.clone(), Priority::Change);
-                self.queue.done(task, Some(revision));
+                self.work.queue.add(task.clone(), Priority::Change);
+                self.work.queue.done(task, Some(revision));
             }
             PlanResult::Failed => {
-                self.queue.failed(task, now.ms);
+                self.work.queue.failed(task, now.ms);
             }
         }
     }
@@ -167,11 +169,11 @@ impl Dispatcher {
 
     /// When the next delayed key is due.
     pub fn next_due_ms(&self) -> Option<u64> {
-        self.queue.next_due_ms()
+        self.work.queue.next_due_ms()
     }
 
     /// The number of queued keys.
     pub fn waiting(&self) -> usize {
-        self.queue.waiting()
+        self.work.queue.waiting()
     }
 }

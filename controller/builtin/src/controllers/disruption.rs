@@ -1,6 +1,6 @@
 //! The disruption controller: computes how many pods of a PodDisruptionBudget may be evicted.
 //!
-//! It **watches** budgets, the pods that they select, and the owners of pods. It **writes** only a budget's status. The
+//! It writes only a budget's status. The
 //! API server decides each eviction by that status: it lowers `disruptionsAllowed`, and lists the pod in
 //! `disruptedPods`.
 //!
@@ -9,6 +9,7 @@
 //! The write guards the budget's version. So a controller that has not seen an eviction cannot raise
 //! `disruptionsAllowed` again. A controller that has seen the eviction counts the listed pod as unhealthy, even if its
 //! deletion has not arrived yet. If the expected number of pods cannot be determined, the budget allows no eviction.
+//! Pods and their owners only advise.
 
 use super::fields::{add_seconds, time_at};
 use super::pods::count_or_percentage;
@@ -29,15 +30,15 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Reconciles a PodDisruptionBudget.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::guarding(cache, key, now, reconcile_budget)
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::run(cache, key, now, reconcile_budget)
 }
 
 fn reconcile_budget(step: &mut Step<'_>) {
     let budget = step.owner;
     let pods = selected_pods(step.cache, budget);
 
-    match Target::of(step.cache, budget, &pods) {
+    match Target::of(step.cache.advice(), budget, &pods) {
         Ok(target) => update_status(step, &pods, target),
         Err(cause) => return forbid_evictions(step, &cause),
     }
@@ -51,19 +52,20 @@ fn reconcile_budget(step: &mut Step<'_>) {
 }
 
 /// A budget's selector. An empty one matches all pods, and a missing one none.
-pub(super) fn selector(budget: &Value) -> Option<LabelSelector> {
+fn selector(budget: &Value) -> Option<LabelSelector> {
     LabelSelector::deserialize(budget["spec"].get("selector")?).ok()
 }
 
 /// Whether a budget is relative to the desired replicas of the pods' owners. Every form is, except an absolute number
 /// in `minAvailable`.
-pub(super) fn depends_on_scale(budget: &Value) -> bool {
+fn depends_on_scale(budget: &Value) -> bool {
     budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string()
 }
 
 fn selected_pods<'a>(cache: &'a Cache, budget: View<'_>) -> Vec<&'a Stored<Pod>> {
     let Some(selector) = selector(&budget) else { return Vec::new() };
-    cache.in_namespace::<Pod>(budget.key.namespace()).filter(|pod| selector.matches(&pod.metadata.labels)).collect()
+    let pods = cache.labelled::<Pod>(budget.key.namespace(), selector.required_label());
+    pods.filter(|pod| selector.matches(&pod.metadata.labels)).collect()
 }
 
 fn update_status(step: &mut Step<'_>, pods: &[&Stored<Pod>], target: Target) {

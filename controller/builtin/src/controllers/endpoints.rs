@@ -3,14 +3,11 @@
 //! For a Service without a selector, the user writes the Endpoints. The controller then mirrors them into slices, since
 //! kube-proxy reads only slices.
 //!
-//! It **watches** Services, the pods that they select, the labels of nodes, and its own objects. It **writes**
-//! EndpointSlices and Endpoints.
-//!
 //! # Stale caches and crashes
 //!
 //! Each reconcile computes all objects anew, and writes those that differ. Their names follow from the Service and its
-//! ports, so two controllers create the same ones, and the store refuses the duplicates. Pods are not guarded: a list
-//! from a stale cache is corrected when the pod's change arrives. Surplus slices are deleted last, so no endpoint is
+//! ports, so two controllers create the same ones, and the store refuses the duplicates. Pods, nodes and slices only advise: a
+//! list from a stale cache is corrected when their change arrives. Surplus slices are deleted last, so no endpoint is
 //! missing if the writes take several steps.
 
 use super::fields::{self, OWNERS};
@@ -45,8 +42,8 @@ const MIRROR_MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SHARED_FIELDS: [&str; 3] = ["hostname", "nodeName", "targetRef"];
 
 /// Reconciles a Service.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::guarding(cache, key, now, reconcile_service)
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::run(cache, key, now, reconcile_service)
 }
 
 fn reconcile_service(step: &mut Step<'_>) {
@@ -71,7 +68,7 @@ fn reconcile_service(step: &mut Step<'_>) {
 }
 
 /// Whether a pod is an endpoint of a Service. It need not be ready.
-pub(super) fn is_endpoint_of(service: &Value, pod: &Pod) -> bool {
+fn is_endpoint_of(service: &Value, pod: &Pod) -> bool {
     if pod.status.pod_ip.is_empty() || pod.has_ended() || !service.has("spec.selector") {
         return false;
     }
@@ -104,7 +101,8 @@ impl Groups {
         let families = service.texts("spec.ipFamilies");
 
         let mut groups = Self::default();
-        for pod in cache.in_namespace::<Pod>(service.namespace()).filter(|pod| is_endpoint_of(service, pod)) {
+        let label = service.entries("spec.selector").find_map(|(key, value)| Some((key.as_str(), value.as_str()?)));
+        for pod in cache.labelled::<Pod>(service.namespace(), label).filter(|pod| is_endpoint_of(service, pod)) {
             let endpoint = pod_endpoint(cache, service, pod);
             let ports: Value = service.items("spec.ports").iter().filter_map(|port| resolve_port(port, pod)).collect();
             for address in pod_addresses(pod) {
@@ -181,7 +179,7 @@ fn pod_endpoint(cache: &Cache, service: &Value, pod: &Pod) -> Value {
         "targetRef": {"kind": "Pod", "namespace": meta.namespace, "name": meta.name, "uid": meta.uid},
     });
 
-    if let Some(node) = cache.get::<Node>("", &pod.spec.node_name) {
+    if let Some(node) = cache.advice().get::<Node>("", &pod.spec.node_name) {
         endpoint.set("nodeName", node.metadata.name.as_str());
         endpoint.set("zone", node.metadata.labels.get("topology.kubernetes.io/zone").cloned());
     }
@@ -234,8 +232,8 @@ fn sync_slices(step: &mut Step<'_>, manager: &str, groups: &Groups) {
 /// same name: proxies find slices by the Service's name, and would keep sending traffic to their outdated addresses.
 fn existing_slices<'a>(step: &Step<'a>) -> Vec<View<'a>> {
     let service = step.owner;
-    step.cache
-        .views(SLICES, service.key.namespace())
+    (step.dependents(SLICES).into_iter())
+        .chain(step.cache.orphan_views(SLICES, service.key.namespace()))
         .filter(|slice| matches!(fields::label(slice, MANAGED_BY), POD_MANAGER | MIRROR_MANAGER))
         .filter(|slice| step.controls(slice.meta) || fields::label(slice, SERVICE_NAME) == service.name())
         .collect()
@@ -326,7 +324,7 @@ fn new_dependent(step: &Step<'_>, name: &str) -> Value {
 
 /// Creates an object, or makes the existing one equal to it. Returns whether it is as desired after this step.
 fn create_or_update(step: &mut Step<'_>, resource: &str, mut desired: Value) -> bool {
-    let Some(existing) = step.cache.view_named(resource, step.owner.namespace(), desired.name()) else {
+    let Some(existing) = step.cache.advice().view_named(resource, step.owner.namespace(), desired.name()) else {
         return step.create(resource, desired);
     };
 

@@ -1,33 +1,30 @@
-//! The garbage collector, for objects of every kind. It has two jobs:
+//! The garbage collector, for objects of every kind. It has three jobs:
 //!
 //! - It deletes objects whose owners are gone.
 //! - It does the work of Kubernetes' own finalizers: it orphans or awaits dependents, empties CRDs, and lets unused
 //!   claims and volumes go.
-//!
-//! It **watches** every object that has owners or is terminating, and their owners and dependents. It **writes** owner
-//! references and finalizers, and deletes objects.
+//! - It removes the [stamps] of workloads that are gone.
 //!
 //! # Stale caches and crashes
 //!
 //! The cache has all kinds at one revision, so an owner that is missing there is gone, and not merely late. Uids are
-//! never reused, so the owner cannot come back. Each write guards the version of its object, so an object that was
-//! adopted meanwhile is not deleted. A finalizer is removed last, so its work goes on after a crash.
+//! never reused, so the owner cannot come back, and needs no guard. Each write guards the version of its object, so an
+//! object that was adopted meanwhile is not deleted. A finalizer is removed last, so its work goes on after a crash.
 
 use super::fields::OWNERS;
 use super::volumes::{ephemeral_claim_name, ephemeral_volumes};
 use super::{Now, Plan};
-use crate::limits::FINALIZER_RECHECK_MS;
 use mechi_model::cache::{Any, Cache};
 use mechi_model::finalize::{batch, delete_resources, has_resources, waits_for, without_finalizer};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
-use mechi_model::kv::{Guard, Txn};
+use mechi_model::kv::Txn;
 use mechi_model::limits::ORPHANS_BATCH_MAX;
 use mechi_model::rules::delete::{CLEANUP, FOREGROUND, ORPHAN};
 use mechi_model::rules::resources::{CLAIMS, DEFINITIONS, VOLUMES};
 use mechi_model::types::meta::{ObjectMeta, OwnerReference};
 use mechi_model::types::pod::Pod;
-use mechi_model::writes;
+use mechi_model::{stamps, writes};
 
 /// The finalizer of a claim that pods may still use.
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -37,12 +34,28 @@ const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
 /// Reconciles an object: its finalizers if it is terminating, and otherwise its owners.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    super::reconciler::recorded(cache, now, |cache| decide(cache, key, now)).0
+}
+
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    if key.resource() == stamps::SUBJECT_RESOURCE {
+        return Plan::writing(remove_stamps(cache, key.name()));
+    }
+
     // The owners and finalizers of an object that cannot be parsed are unknown.
     let Some(object) = cache.any(key) else { return Plan::default() };
     let Some(meta) = object.meta() else { return Plan::default() };
 
     let subject = Subject { cache, now, key, object, meta };
-    if meta.is_terminating() { subject.run_finalizers() } else { Plan::writing(subject.handle_lost_owners()) }
+    Plan::writing(if meta.is_terminating() { subject.run_finalizers() } else { subject.handle_lost_owners() })
+}
+
+fn remove_stamps(cache: &Cache, uid: &str) -> Option<Txn> {
+    if cache.has_workload(uid) {
+        return None;
+    }
+    let existing = [stamps::members(uid), stamps::readiness(uid)].into_iter().filter(|stamp| cache.stamp(stamp) > 0);
+    Some(existing.fold(Txn::new(), Txn::delete)).filter(|txn| !txn.is_empty())
 }
 
 /// The object that is reconciled.
@@ -60,34 +73,19 @@ enum Progress {
     Done,
     /// This is the next step of the work.
     Step(Txn),
-    /// There is nothing to do until a change of a watched object queues the object again.
-    AwaitTrigger,
-    /// The finalizer waits for a change that does not queue the object, so it must be checked again later.
-    Poll,
+    /// There is nothing to do until another object changes.
+    Wait,
 }
 
 /// Finalizers.
 impl Subject<'_> {
     /// Plans one transaction, for the first finalizer that can make progress.
-    fn run_finalizers(&self) -> Plan {
-        let mut plan = Plan::default();
-        for finalizer in &self.meta.finalizers {
-            let txn = match self.progress_of(finalizer) {
-                Progress::Done => without_finalizer(self.cache, self.key, finalizer),
-                Progress::Step(txn) => Some(txn),
-                Progress::AwaitTrigger => None,
-                Progress::Poll => {
-                    plan.requeue_at(self.now.ms + FINALIZER_RECHECK_MS);
-                    None
-                }
-            };
-
-            if let Some(txn) = txn {
-                plan.txns.push(txn);
-                break;
-            }
-        }
-        plan
+    fn run_finalizers(&self) -> Option<Txn> {
+        self.meta.finalizers.iter().find_map(|finalizer| match self.progress_of(finalizer) {
+            Progress::Done => without_finalizer(self.cache, self.key, finalizer),
+            Progress::Step(txn) => Some(txn),
+            Progress::Wait => None,
+        })
     }
 
     fn progress_of(&self, finalizer: &str) -> Progress {
@@ -98,7 +96,7 @@ impl Subject<'_> {
             (CLAIM_PROTECTION, CLAIMS) => self.protect_claim(),
             (VOLUME_PROTECTION, VOLUMES) => self.protect_volume(),
             // The finalizer belongs to another controller.
-            _ => Progress::AwaitTrigger,
+            _ => Progress::Wait,
         }
     }
 
@@ -106,25 +104,21 @@ impl Subject<'_> {
     fn orphan_dependents(&self) -> Progress {
         let uid = self.meta.uid.as_str();
         let dependents = self.cache.any_dependents(uid);
-        let edits = dependents.filter_map(|key| remove_owners(key, self.cache.any(key)?, &[uid]));
+        let edits = dependents.filter_map(|(key, dependent)| remove_owners(key, dependent, &[uid]));
         batch(edits.take(ORPHANS_BATCH_MAX)).map_or(Progress::Done, Progress::Step)
     }
 
     /// Waits until the dependents with `blockOwnerDeletion` are gone, and all other dependents are at least
     /// terminating. Each dependent is deleted by its own reconcile.
     fn await_dependents(&self) -> Progress {
-        for key in self.cache.any_dependents(&self.meta.uid) {
-            let Some(dependent) = self.cache.any(key).and_then(Any::meta) else { continue };
+        for (key, dependent) in self.cache.any_dependents(&self.meta.uid) {
+            let Some(dependent) = dependent.meta() else { continue };
 
             for reference in dependent.owner_references.iter().filter(|reference| reference.uid == self.meta.uid) {
-                // A reference may match this object's uid but not its name, kind or namespace. Changes to such a
-                // dependent do not requeue this object, so the collector has to poll.
+                // A reference may match this object's uid but not its name, kind or namespace.
                 let names_object = self.cache.owner_key(reference, key.namespace()).as_ref() == Some(self.key);
-                if reference.block_owner_deletion {
-                    return if names_object { Progress::AwaitTrigger } else { Progress::Poll };
-                }
-                if names_object && is_collectable(self.cache, key, dependent) {
-                    return Progress::AwaitTrigger;
+                if reference.block_owner_deletion || (names_object && is_collectable(self.cache, key, dependent)) {
+                    return Progress::Wait;
                 }
             }
         }
@@ -135,7 +129,7 @@ impl Subject<'_> {
     /// not look up the owners of these dependents, and would never delete them.
     fn delete_crd_resources(&self) -> Progress {
         if has_resources(self.cache, self.key) {
-            return delete_resources(self.cache, self.key, self.now).map_or(Progress::AwaitTrigger, Progress::Step);
+            return delete_resources(self.cache, self.key, self.now).map_or(Progress::Wait, Progress::Step);
         }
 
         for (key, object) in self.cache.everything() {
@@ -143,7 +137,7 @@ impl Subject<'_> {
             let references = meta.owner_references.iter();
             let mut owners = references.filter_map(|reference| self.cache.owner_key(reference, key.namespace()));
             if owners.any(|owner| owner.resource() == self.key.name()) && is_collectable(self.cache, key, meta) {
-                return Progress::Poll;
+                return Progress::Wait;
             }
         }
         Progress::Done
@@ -153,7 +147,7 @@ impl Subject<'_> {
     fn protect_claim(&self) -> Progress {
         let mut pods = self.cache.in_namespace::<Pod>(self.key.namespace());
         let is_in_use = pods.any(|pod| !pod.spec.node_name.is_empty() && self.is_used_by(pod));
-        if is_in_use { Progress::Poll } else { Progress::Done }
+        if is_in_use { Progress::Wait } else { Progress::Done }
     }
 
     /// Whether a pod names the claim, or has it as an ephemeral volume.
@@ -174,9 +168,8 @@ impl Subject<'_> {
     /// Keeps a volume while it is bound.
     fn protect_volume(&self) -> Progress {
         match self.object.to_stored(self.key) {
-            Some(volume) if volume.object.text("status.phase") == "Bound" => Progress::Poll,
-            Some(_) => Progress::Done,
-            None => Progress::AwaitTrigger,
+            Some(volume) if volume.object.text("status.phase") != "Bound" => Progress::Done,
+            _ => Progress::Wait,
         }
     }
 }
@@ -187,8 +180,7 @@ enum Owner {
     Present,
     /// The owner is being deleted in the foreground, and waits for the dependent to go.
     Waiting,
-    /// The owner is gone. The guard checks that in the store.
-    Gone(Guard),
+    Gone,
 }
 
 /// Owners.
@@ -197,13 +189,12 @@ impl Subject<'_> {
     /// references to those owners.
     fn handle_lost_owners(&self) -> Option<Txn> {
         let mut lost_uids = Vec::new();
-        let mut guards = Txn::new();
         let mut is_awaited = false;
         for reference in &self.meta.owner_references {
             match self.look_up_owner(reference)? {
                 Owner::Present => continue,
                 Owner::Waiting => is_awaited = true,
-                Owner::Gone(guard) => guards = guards.guard(guard),
+                Owner::Gone => {}
             }
             lost_uids.push(reference.uid.as_str());
         }
@@ -211,29 +202,23 @@ impl Subject<'_> {
             return None;
         }
 
-        let txn = if lost_uids.len() < self.meta.owner_references.len() {
-            remove_owners(self.key, self.object, &lost_uids)?
-        } else {
-            self.delete(is_awaited)?
-        };
-
-        // The guards are only a second line of defence, so they are left out if they do not fit into the transaction.
-        Some(if txn.fits_with(&guards) { txn.and(guards) } else { txn })
+        if lost_uids.len() < self.meta.owner_references.len() {
+            return remove_owners(self.key, self.object, &lost_uids);
+        }
+        self.delete(is_awaited)
     }
 
     /// `None` if the owner's kind is unknown. As in Kubernetes, the collector then leaves the object alone, whatever
     /// its other owners are.
     fn look_up_owner(&self, reference: &OwnerReference) -> Option<Owner> {
         let key = self.cache.owner_key(reference, self.key.namespace())?;
-        let Some(owner) = self.cache.any(&key) else {
-            return Some(Owner::Gone(Guard::Absent { key: key.to_string().into() }));
-        };
+        let Some(owner) = self.cache.lifecycle(&key) else { return Some(Owner::Gone) };
         // An owner that cannot be parsed keeps its dependents until a user has repaired or deleted it.
         let Some(meta) = owner.meta() else { return Some(Owner::Present) };
 
         if meta.uid != reference.uid {
             // The name belongs to another object now.
-            Some(Owner::Gone(Guard::Alive { key: key.to_string().into(), created: owner.created() }))
+            Some(Owner::Gone)
         } else if waits_for(meta, FOREGROUND) && !waits_for(meta, ORPHAN) {
             Some(Owner::Waiting)
         } else {
@@ -243,8 +228,7 @@ impl Subject<'_> {
 
     fn delete(&self, is_awaited: bool) -> Option<Txn> {
         // A waiting owner also waits for the dependents of its dependents.
-        let has_dependents = self.cache.any_dependents(&self.meta.uid).next().is_some();
-        if is_awaited && has_dependents {
+        if is_awaited && self.cache.any_dependents(&self.meta.uid).next().is_some() {
             return self.delete_in_foreground();
         }
 
@@ -261,7 +245,7 @@ impl Subject<'_> {
 
         // If a dependent is waiting already, the owners may form a cycle in which each waits for the next. To break the
         // cycle, this object stops blocking the deletion of its own owners.
-        let mut dependents = self.cache.any_dependents(&self.meta.uid).filter_map(|key| self.cache.any(key)?.meta());
+        let mut dependents = self.cache.any_dependents(&self.meta.uid).filter_map(|(_, dependent)| dependent.meta());
         if dependents.any(|dependent| waits_for(dependent, FOREGROUND)) {
             for reference in stored.object.items_mut(OWNERS) {
                 if reference.is("blockOwnerDeletion") {

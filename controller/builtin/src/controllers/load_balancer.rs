@@ -1,7 +1,7 @@
 //! The load balancer controller: gives each Service of type LoadBalancer an address, so that clients stop waiting for
 //! one. There is no device to configure, so the address is the Service's cluster IP.
 //!
-//! It **watches** Services, and **writes** their status. The write is computed from the Service alone and guards its
+//! It writes their status. The write is computed from the Service alone and guards its
 //! version, so neither a stale cache nor a crash can do harm.
 
 use super::step::Step;
@@ -12,8 +12,8 @@ use mechi_model::keys::ObjectKey;
 use serde_json::json;
 
 /// Reconciles a Service.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::guarding(cache, key, now, |step| {
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::run(cache, key, now, |step| {
         let service = step.owner;
 
         // A Service with a class belongs to another controller.

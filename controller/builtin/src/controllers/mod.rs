@@ -7,12 +7,13 @@
 //! calls: it computes each step of a longer operation from the stored objects. A crash between two steps therefore
 //! needs no special handling.
 //!
-//! The cache may be stale, and a former leader may still be writing. So each transaction has guards on the objects that
-//! it was computed from. If one of them has changed, the store refuses the whole transaction, and the controller plans
-//! again from a newer cache. Each controller's module says which guards protect which of its writes.
+//! The cache may be stale, and a former leader may still be writing. So the cache records what a controller reads
+//! (`mechi_model::cache`, `reads.rs`), and [`Reconciler`](reconciler::Reconciler) adds that record to the transaction as
+//! its guards. If something has changed, the store refuses the transaction, and the controller plans again from a newer
+//! cache. The [`Dispatcher`](dispatch::Dispatcher) uses the same record to queue a key again. So a controller names
+//! neither guards nor triggers; its module says which of its reads only advise.
 //!
-//! The [`Dispatcher`](dispatch::Dispatcher) queues the keys that a change concerns, and calls the controllers. Start
-//! reading at [`replica_set`], which shows the whole pattern.
+//! Start reading at [`replica_set`], which shows the whole pattern.
 
 // The parts that the controllers share.
 pub(crate) mod fields;
@@ -38,20 +39,23 @@ pub mod node;
 
 // The control loop.
 pub mod reconciler;
-mod triggers;
+mod subjects;
 pub mod dispatch;
+#[doc(hidden)]
+pub mod role;
 
 pub use mechi_model::Now;
 
+use crate::limits::RESERVED_BYTES;
 use mechi_model::cache::Cache;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
+use mechi_model::limits::{REPLICA_BATCH_MAX, TXN_BYTES_MAX};
 
 /// What a controller wants to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Transactions to write one after the other, each guarded by the leader's fencing token. If one is refused, the
-    /// rest are dropped.
+    /// The transaction to write, if there is one.
     pub txns: Vec<Txn>,
     /// When to reconcile again even if nothing changes, in milliseconds of [`Now::ms`].
     pub again_ms: Option<u64>,
@@ -85,6 +89,18 @@ impl Plan {
         self.notes.push(Event::warning(reason, message));
     }
 }
+
+/// Whether a transaction can take a further part, beside its owner of this size and the guards of recorded reads.
+fn has_room(txn: &Txn, part: &Txn, owner_bytes: usize) -> bool {
+    let new_write_count = part.writes().iter().filter(|write| txn.write_of(write.key()).is_none()).count();
+    txn.writes().len() + new_write_count <= REPLICA_BATCH_MAX + 1
+        && txn.guards().len() + part.guards().len() <= REPLICA_BATCH_MAX
+        && txn.bytes() + part.bytes() + owner_bytes + RESERVED_BYTES <= TXN_BYTES_MAX
+}
+
+/// Takes the events that a component reports.
+#[doc(hidden)]
+pub type EventSink = Box<dyn Fn(&'static str, Vec<Event>) + Send>;
 
 /// An event that a controller reports, before it is recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The namespace controller: gives an active namespace its default ServiceAccount, and empties a terminating one.
 //!
-//! It **watches** namespaces and every object in them. It **writes** the ServiceAccount, deletes the contents of a
+//! It writes the ServiceAccount, deletes the contents of a
 //! terminating namespace, and finally removes the namespace's finalizer.
 //!
 //! # Stale caches and crashes
@@ -24,6 +24,10 @@ use std::collections::BTreeMap;
 
 /// Reconciles a namespace.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    super::reconciler::recorded(cache, now, |cache| decide(cache, key, now)).0
+}
+
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     let Some(namespace) = cache.get::<Namespace>("", key.name()) else { return Plan::default() };
 
     if namespace.metadata.is_terminating() {

@@ -1,11 +1,8 @@
-//! The rules that all controllers of pods share: admission, ownership, and the guards of a deletion.
+//! The rules that all controllers of pods share: admission and ownership.
 
 use crate::limits::REPLACE_AFTER_SECONDS;
 use mechi_model::cache::{Cache, View};
-use mechi_model::client::change::seen;
 use mechi_model::json::Json;
-use mechi_model::kv::Txn;
-use mechi_model::limits::KEPT_GUARDS_MAX;
 use mechi_model::rules::resources::{ACCOUNTS, PRIORITIES};
 use mechi_model::rules::{account, pod_security, priority};
 use mechi_model::types::node::Namespace;
@@ -63,20 +60,6 @@ pub(crate) fn controlled<'a>(cache: &'a Cache, owner: View<'a>) -> impl Iterator
         let is_controlled = pod.metadata.controller().is_some_and(|controller| controller.uid == owner.meta.uid);
         is_controlled && pod.metadata.namespace == owner.key.namespace()
     })
-}
-
-/// Guards the pods that a deletion leaves in place. The deletion is safe only if they have not changed. If there are
-/// too many for one transaction, it guards none, and the controller trusts its cache.
-///
-/// The guards compare versions, since a pod that terminates, fails or is no longer ready still exists.
-pub(super) fn guard_remaining(remaining: &[&Stored<Pod>]) -> Txn {
-    let mut txn = Txn::new();
-    if remaining.len() <= KEPT_GUARDS_MAX {
-        for pod in remaining {
-            txn = txn.guard(seen(pod));
-        }
-    }
-    txn
 }
 
 /// Reads a field such as `maxUnavailable`: a number of pods, or a percentage of `total` that is rounded up. Any other

@@ -99,9 +99,8 @@ fn adopt_orphans(step: &mut Step<'_>) {
     }
 
     let reference = step.owner_reference();
-    for revision in step.cache.views(REVISIONS, owner.key.namespace()) {
-        let is_orphan = revision.meta.controller().is_none() && !revision.is_terminating();
-        if is_orphan && selector.matches(&fields::labels(&revision)) {
+    for revision in step.cache.orphan_views(REVISIONS, owner.key.namespace()) {
+        if !revision.is_terminating() && selector.matches(&fields::labels(&revision)) {
             step.edit(revision.key, |revision| fields::set_controller(revision, &reference));
         }
     }

@@ -1,12 +1,7 @@
 //! The root CA controller: keeps the ConfigMap `kube-root-ca.crt` in every namespace.
 //!
-//! Pods verify the API server with it. The controller **watches** namespaces, those ConfigMaps, and the
-//! ClusterTrustBundle in which the API server publishes its CA. It **writes** only the ConfigMaps.
-//!
-//! # Stale caches and crashes
-//!
-//! A reconcile is one write, guarded by the ConfigMap's version or absence. If a stale cache has written an old CA, the
-//! change of the ConfigMap or of the bundle queues the namespace again.
+//! Pods verify the API server with it. The controller copies it from the ClusterTrustBundle in which the API server
+//! publishes its CA.
 
 use super::{Now, Plan, pods};
 use mechi_model::cache::Cache;
@@ -19,7 +14,7 @@ use mechi_model::writes;
 use serde_json::json;
 
 /// Reconciles a namespace.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     Plan::writing(publish_ca(cache, key.name(), now))
 }
 

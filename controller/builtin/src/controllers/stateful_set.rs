@@ -1,8 +1,7 @@
 //! The StatefulSet controller: keeps one pod and its claims for each ordinal.
 //!
-//! It **watches** StatefulSets, their pods and revisions, and pods without a controller. It **writes** pods, claims,
-//! revisions and the set's status. One reconcile goes through these phases, and usually ends with the first that has
-//! work to do:
+//! It writes pods, claims, revisions and the set's status. One reconcile goes through these phases, and usually ends
+//! with the first that has work to do:
 //!
 //! 1. It adopts and releases pods, and records the template as a revision.
 //! 2. It makes the set own its claims, or releases them, as the retention policy says.
@@ -12,16 +11,15 @@
 //! # Stale caches and crashes
 //!
 //! A pod's name is its identity, and the store holds only one pod of a name. The controller never deletes a pod by
-//! force, so a successor is created only once the node has stopped the old pod, or a user has deleted it by force. Each
-//! [`Step`] is one transaction that compares and rewrites the set, and a rolling update also guards the ready pods that
-//! must stay available. A claim is created no later than its pod, so a crash never leaves a pod without its claims.
+//! force, so a successor is created only once the node has stopped the old pod, or a user has deleted it by force. A
+//! claim is created no later than its pod, so a crash never leaves a pod without its claims. Existing claims only advise,
+//! since a large set has more than a transaction can guard.
 
 use super::fields::{self, OWNERS};
 use super::pods::{count_or_percentage, label, replaceable_from};
 use super::revision_history::{self, History, REVISION_LABEL};
 use super::step::Step;
 use super::{Now, Plan};
-use crate::limits::FINALIZER_RECHECK_MS;
 use mechi_model::cache::{Cache, View};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
@@ -33,8 +31,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Reconciles a StatefulSet.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-    Step::locking(cache, key, now, reconcile_set)
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    Step::run(cache, key, now, reconcile_set)
 }
 
 fn reconcile_set(step: &mut Step<'_>) {
@@ -129,7 +127,7 @@ impl<'a> StatefulSet<'a> {
             return;
         }
         self.rolling_update(step);
-        step.guard_remaining_pods();
+        step.rely_on_readiness();
     }
 
     /// Creates missing pods, the lowest first, and deletes those that have ended.
@@ -148,8 +146,6 @@ impl<'a> StatefulSet<'a> {
 
     fn create_pod(&self, step: &mut Step<'_>, ordinal: i64) -> OrdinalState {
         if self.has_leaving_claim(step, ordinal) {
-            // The removal of the claim does not queue the set, so check again later.
-            step.plan.requeue_at(step.now.ms + FINALIZER_RECHECK_MS);
             return OrdinalState::Pending;
         }
 
@@ -293,7 +289,9 @@ impl StatefulSet<'_> {
 
     /// The claims of an ordinal that exist.
     fn claims<'c>(&self, cache: &'c Cache, ordinal: i64) -> impl Iterator<Item = View<'c>> {
-        self.claim_templates().iter().filter_map(move |template| cache.view(&self.claim_key(template, ordinal)))
+        self.claim_templates()
+            .iter()
+            .filter_map(move |template| cache.advice().view(&self.claim_key(template, ordinal)))
     }
 
     /// Whether the retention policy deletes claims on an occasion, which is `whenScaled` or `whenDeleted`.
@@ -316,7 +314,7 @@ impl StatefulSet<'_> {
     fn create_claims(&self, step: &mut Step<'_>, ordinal: i64) -> bool {
         for template in self.claim_templates() {
             let key = self.claim_key(template, ordinal);
-            if step.cache.any(&key).is_some() {
+            if step.cache.advice().any(&key).is_some() {
                 continue;
             }
 

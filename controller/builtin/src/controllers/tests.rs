@@ -140,17 +140,25 @@ const ADOPTERS: [(Reconciler, &str, &str); 7] = [
     (Reconciler::DaemonSet, DAEMON_SETS, REVISIONS),
 ];
 
-/// The keys that one controller is to reconcile after a write.
-async fn queued_by(kv: &Local, reconciler: Reconciler, key: &ObjectKey, object: Value) -> Vec<String> {
+/// The keys whose reconcile a write causes, and which then write the same object.
+async fn adopters(kv: &Local, reconciler: Reconciler, key: &ObjectKey, object: Value) -> Vec<String> {
     let mut cache = kv.with(|store| cache_of(store));
+    let mut dispatcher = Dispatcher::new([reconciler]);
+    dispatcher.changed(&cache, &Default::default(), Priority::Review);
+    while let Some((task, _)) = dispatcher.next(&cache, NOW) {
+        dispatcher.ended(&task, &super::dispatch::PlanResult::Written(None), NOW);
+    }
+
     put(kv, &key.to_string(), object).await;
     let end = keys::prefix_end(keys::ROOT).into();
     let batch = kv.with(|store| store.events(&keys::ROOT.into(), &end, cache.at() + 1, usize::MAX));
     let changes = cache.apply(batch.expect("not compacted"));
-
-    let mut dispatcher = Dispatcher::new([reconciler]);
     dispatcher.changed(&cache, &changes, Priority::Change);
-    std::iter::from_fn(|| dispatcher.next(&cache, NOW)).map(|((_, key), _)| key.name().to_owned()).collect()
+
+    let plans = std::iter::from_fn(|| dispatcher.next(&cache, NOW));
+    let adopting =
+        plans.filter(|(_, plan)| plan.txns.iter().any(|txn| txn.write_of(key.to_string().as_bytes()).is_some()));
+    adopting.map(|((_, key), _)| key.name().to_owned()).collect()
 }
 
 #[tokio::test]
@@ -162,7 +170,7 @@ async fn an_object_without_a_controller_queues_the_owners_that_select_it() {
         for (app, expected) in [("web", &["web"][..]), ("other", &[])] {
             let key = ObjectKey::of_resource(dependents, "a", app);
             let orphan = json!({"metadata": {"name": app, "namespace": "a", "labels": {"app": app}}});
-            assert_eq!(queued_by(&kv, reconciler, &key, orphan).await, expected, "{owners} and {dependents}");
+            assert_eq!(adopters(&kv, reconciler, &key, orphan).await, expected, "{owners} and {dependents}");
         }
     }
 }

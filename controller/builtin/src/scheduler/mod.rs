@@ -52,6 +52,8 @@ mod in_flight;
 
 #[cfg(test)]
 mod fixture;
+#[doc(hidden)]
+pub mod role;
 #[cfg(test)]
 mod tests;
 

@@ -98,22 +98,28 @@
 
 mod object;
 mod entry;
+mod reads;
 mod any;
 mod update;
 
-#[doc(hidden)]
-pub use entry::{Any, AnyChange, View};
 pub use mechi_runtime::reflector::{Reflector, ReflectorCache, Request};
 pub use object::{Cached, Object};
 pub use update::Staged;
+#[doc(hidden)]
+pub use {
+    entry::{Any, AnyChange, View},
+    reads::{Label, Reads},
+};
 
 use crate::keys::{Coord, Kind, ObjectKey};
 use crate::kv::{KeyValue, Revision};
+use crate::stamps;
 use crate::types::pod::Pod;
 use crate::types::resource::Stored;
 use bytes::Bytes;
 use entry::Entry;
-use std::collections::BTreeMap;
+use reads::{Recorder, Scope};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use update::Index;
 
@@ -172,6 +178,13 @@ struct OtherChange {
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
+    /// Shared only with the recording caches of a running reconcile.
+    contents: Arc<Contents>,
+    recorder: Option<Recorder>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Contents {
     cluster_id: u64,
     at: Revision,
     entries: BTreeMap<ObjectKey, Arc<Entry>>,
@@ -185,17 +198,41 @@ pub struct Cache {
     by_resource: Index,
     /// Pods by the node that they are bound to.
     by_node: Index,
+    /// Objects without a controller, by resource and namespace.
+    orphans: Index,
+    /// The revision of each stamp.
+    stamps: BTreeMap<Bytes, Revision>,
+    /// The workloads that exist, by uid.
+    workloads: Index,
+    /// The uids of the workloads that the last update has removed, or whose stamps it has touched.
+    unsettled_uids: BTreeSet<String>,
 }
 
 impl Cache {
     /// The id of the cluster; 0 before the first list.
     pub fn cluster(&self) -> u64 {
-        self.cluster_id
+        self.contents.cluster_id
     }
 
     /// An object of any [`Kind`].
     pub fn object(&self, key: &ObjectKey) -> Option<&Object> {
-        self.entries.get(key)?.object()
+        self.entry(key)?.1.object()
+    }
+
+    /// Looks up one object, and records that.
+    fn entry(&self, key: &ObjectKey) -> Option<(&ObjectKey, &Entry)> {
+        let found = self.contents.entries.get_key_value(key);
+        self.note_object(key, found.map_or(0, |(_, entry)| entry.any().modified()));
+        found.map(|(key, entry)| (key, &**entry))
+    }
+
+    /// The objects that an index has for a value. The caller records the read.
+    fn indexed<'a>(
+        &'a self,
+        index: &'a Index,
+        value: &str,
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Entry)> + use<'a> {
+        index.get(value).map(|key| (key, &*self.contents.entries[key]))
     }
 
     /// An object of one kind; `None` also if it cannot be parsed.
@@ -210,16 +247,12 @@ impl Cache {
 
     /// All objects of a kind with their keys, including those that cannot be parsed.
     pub fn keys(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Object)> {
-        self.structs_from(ObjectKey::start_of_kind(kind))
-    }
+        self.note(Scope::Resource(kind.resource()));
 
-    /// The objects from a key on, up to the end of that key's kind.
-    fn structs_from(&self, first: ObjectKey) -> impl Iterator<Item = (&ObjectKey, &Object)> {
-        let kind = first.kind;
-        let of_kind = self.entries.range(first..).take_while(move |(key, _)| key.kind == kind);
+        let from_first = self.contents.entries.range(ObjectKey::start_of_kind(kind)..);
         // Keys of other kinds use `Kind::Namespace` as a placeholder, and sort after the real namespaces. They have no
         // struct, so we stop at the first entry without one.
-        of_kind.map_while(|(key, entry)| Some((key, entry.object()?)))
+        from_first.take_while(move |(key, _)| key.kind == kind).map_while(|(key, entry)| Some((key, entry.object()?)))
     }
 
     /// All objects of a kind in a namespace.
@@ -229,29 +262,66 @@ impl Cache {
 
     /// All objects of a kind in a namespace with their keys, including those that cannot be parsed.
     pub fn keys_in_namespace(&self, kind: Kind, namespace: &str) -> impl Iterator<Item = (&ObjectKey, &Object)> {
-        let first = ObjectKey::new(kind, namespace, "");
-        let namespace = namespace.to_owned();
-        self.structs_from(first).take_while(move |(key, _)| key.namespace() == namespace)
+        self.listed(kind.resource(), namespace, None).filter_map(|(key, entry)| Some((key, entry.object()?)))
     }
 
     /// All objects of a kind whose owner references have this uid.
     pub fn owned_by<'a, T: Cached>(&'a self, uid: &str) -> impl Iterator<Item = &'a Stored<T>> + use<'a, T> {
-        self.any_dependents(uid).filter_map(|key| self.object(key).and_then(T::of))
+        self.any_dependents(uid).filter_map(|(_, object)| object.typed())
     }
 
     /// The keys of all objects of a [`Kind`] whose owner references have this uid.
     pub fn dependents_of<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        self.any_dependents(uid).filter(|key| !key.is_other())
+        self.any_dependents(uid).map(|(key, _)| key).filter(|key| !key.is_other())
     }
 
     /// The pods that are bound to a node.
     pub fn on_node(&self, node: &str) -> impl Iterator<Item = &Stored<Pod>> {
-        self.by_node.get(node).filter_map(|key| self.object(key).and_then(Pod::of))
+        self.note(Scope::PodsOfNode(node));
+        self.indexed(&self.contents.by_node, node).filter_map(|(_, entry)| entry.any().typed())
     }
 
     /// Looks up a coordination key, such as an election or a heartbeat. [`Coord`] lists all types.
     pub fn coord(&self, key: &str) -> Option<&KeyValue> {
-        self.coords.get(key.as_bytes())
+        let item = self.contents.coords.get(key.as_bytes());
+        if self.recorder.is_some()
+            && let Some(coord) = Coord::parse(key.as_bytes())
+        {
+            self.note(Scope::Coord(&coord));
+            self.note_key(key, item.map_or(0, |item| item.modified));
+        }
+        item
+    }
+}
+
+#[doc(hidden)]
+impl Cache {
+    /// Reads all heartbeats as one list. The result tells whether a node has one.
+    pub fn heartbeats(&self) -> impl Fn(&str) -> bool {
+        self.note(Scope::Heartbeats);
+        |node| self.contents.coords.contains_key(crate::keys::heartbeat(node).as_bytes())
+    }
+
+    /// Reads a stamp: its revision, or 0.
+    pub fn stamp(&self, key: &str) -> Revision {
+        let revision = self.contents.stamps.get(key.as_bytes()).copied().unwrap_or(0);
+        self.note_key(key, revision);
+        revision
+    }
+
+    /// The uid of each stamp.
+    pub fn stamped_uids(&self) -> impl Iterator<Item = &str> {
+        self.contents.stamps.keys().filter_map(|key| stamps::uid_of(key))
+    }
+
+    /// Whether a workload has this uid. Once it is gone, it does not return.
+    pub fn has_workload(&self, uid: &str) -> bool {
+        self.contents.workloads.get(uid).next().is_some()
+    }
+
+    /// The uids whose stamps the last update may have left without a workload.
+    pub fn abandoned_stamps(&self) -> impl Iterator<Item = &str> {
+        self.contents.unsettled_uids.iter().map(String::as_str).filter(|uid| !self.has_workload(uid))
     }
 }
 

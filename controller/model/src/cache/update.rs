@@ -1,9 +1,10 @@
 //! Applies a finished list or a batch of watch events to the cache and its indexes, and reports the changes.
 
 use super::entry::Entry;
-use super::{Any, Cache, Change, Changes, OtherChange, ReflectorCache};
+use super::{Any, Cache, Change, Changes, Contents, OtherChange, ReflectorCache};
 use crate::keys::{Coord, ObjectKey};
 use crate::kv::{Batch, KeyValue, Revision, WatchEvent};
+use crate::stamps::{self, WORKLOAD_RESOURCES};
 use crate::types::pod::Pod;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,15 +22,15 @@ impl ReflectorCache for Cache {
     type Staged = Staged;
 
     fn at(&self) -> Revision {
-        self.at
+        self.contents.at
     }
 
     fn cluster_id(&self) -> u64 {
-        self.cluster_id
+        self.contents.cluster_id
     }
 
     fn stage(&self, staged: &mut Staged, cluster_id: u64, page: Vec<KeyValue>) {
-        let is_same_cluster = cluster_id == self.cluster_id;
+        let is_same_cluster = cluster_id == self.contents.cluster_id;
         for item in page {
             let Some(key) = ObjectKey::parse_any(&item.key) else {
                 staged.coords.push(item);
@@ -37,7 +38,7 @@ impl ReflectorCache for Cache {
             };
 
             // An unchanged object is shared with the cache, and not parsed again.
-            let entry = match self.entries.get(&key) {
+            let entry = match self.contents.entries.get(&key) {
                 Some(cached) if is_same_cluster && cached.any().modified() == item.modified => cached.clone(),
                 _ => Entry::read(&key, &item),
             };
@@ -46,8 +47,24 @@ impl ReflectorCache for Cache {
     }
 
     fn replace(&mut self, staged: Staged, cluster_id: u64, at: Revision) -> Changes {
-        let mut changes = Changes::default();
+        Arc::make_mut(&mut self.contents).replace(staged, cluster_id, at)
+    }
+
+    fn apply(&mut self, batch: Batch) -> Changes {
+        Arc::make_mut(&mut self.contents).apply(batch)
+    }
+}
+
+impl Contents {
+    fn begin_update(&mut self) -> Changes {
         self.other_changes = Vec::new();
+        self.unsettled_uids.clear();
+        Changes::default()
+    }
+
+    fn replace(&mut self, staged: Staged, cluster_id: u64, at: Revision) -> Changes {
+        let mut changes = self.begin_update();
+        self.stamps.clear();
 
         // Revisions of another cluster cannot be compared, so all of its keys count as changed.
         let is_same_cluster = cluster_id == self.cluster_id;
@@ -56,7 +73,7 @@ impl ReflectorCache for Cache {
         // Start with all cached keys, and remove each key that the list contains. The remaining keys have been deleted
         // from the store.
         let mut unlisted_objects: BTreeMap<ObjectKey, Revision> =
-            self.everything().map(|(key, object)| (key.clone(), object.modified())).collect();
+            self.entries.iter().map(|(key, entry)| (key.clone(), entry.any().modified())).collect();
         let mut unlisted_coords: BTreeMap<Bytes, Revision> =
             self.coords.iter().map(|(key, item)| (key.clone(), item.modified)).collect();
 
@@ -84,8 +101,7 @@ impl ReflectorCache for Cache {
     }
 
     fn apply(&mut self, batch: Batch) -> Changes {
-        let mut changes = Changes::default();
-        self.other_changes = Vec::new();
+        let mut changes = self.begin_update();
 
         for event in batch.events {
             // A new watch may repeat known events.
@@ -106,9 +122,7 @@ impl ReflectorCache for Cache {
         self.at = self.at.max(batch.through);
         changes
     }
-}
 
-impl Cache {
     /// Inserts, replaces or removes an object, and records the change.
     fn set(&mut self, key: ObjectKey, new: Option<Arc<Entry>>, changes: &mut Changes) {
         let old = match &new {
@@ -121,6 +135,9 @@ impl Cache {
 
         if let Some(old) = &old {
             self.update_indexes(&key, old.any(), Index::remove);
+            if let Some(meta) = old.any().meta().filter(|_| WORKLOAD_RESOURCES.contains(&key.resource())) {
+                self.unsettled_uids.insert(meta.uid.clone());
+            }
         }
         if let Some(new) = &new {
             self.update_indexes(&key, new.any(), Index::insert);
@@ -141,6 +158,12 @@ impl Cache {
             for owner in &meta.owner_references {
                 update(&mut self.by_owner, &owner.uid, key);
             }
+            if meta.controller().is_none() {
+                update(&mut self.orphans, &format!("{}/{}", key.resource(), key.namespace()), key);
+            }
+            if WORKLOAD_RESOURCES.contains(&key.resource()) {
+                update(&mut self.workloads, &meta.uid, key);
+            }
         }
         if let Some(pod) = object.typed::<Pod>()
             && !pod.spec.node_name.is_empty()
@@ -152,15 +175,19 @@ impl Cache {
         }
     }
 
-    /// Stores a coordination key, such as an election or a heartbeat. Ignores keys that [`Coord`] cannot parse.
+    /// Stores a coordination key, such as an election or a heartbeat. Ignores keys of unknown purposes.
     fn put_coord(&mut self, item: KeyValue, changes: &mut Changes) {
-        if let Some(coord) = Coord::parse(&item.key) {
+        if let Some(uid) = stamps::uid_of(&item.key) {
+            self.unsettled_uids.insert(uid.to_owned());
+            self.stamps.insert(Bytes::copy_from_slice(&item.key), item.modified);
+        } else if let Some(coord) = Coord::parse(&item.key) {
             self.coords.insert(item.key.clone(), item);
             changes.coords.push(coord);
         }
     }
 
     fn remove_coord(&mut self, key: &Bytes, changes: &mut Changes) {
+        self.stamps.remove(key);
         if self.coords.remove(key).is_some() {
             let coord = Coord::parse(key).expect("the cache holds only coordination keys that it can name");
             changes.coords.push(coord);

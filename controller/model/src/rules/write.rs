@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! - No object is created in a terminating namespace, or for a terminating CRD.
+//! - Each write touches the [stamps] of the workloads whose dependents it changes.
 //! - No update overwrites a state that its author has not seen.
 //! - A write that assigns a pod to a node, or changes which pods fit there, also rewrites the node's *allocation key*.
 //!   The scheduler guards this key, so the store refuses bindings that were computed before the write.
@@ -19,6 +20,7 @@ use crate::json::Json;
 use crate::keys::{self, Kind, ObjectKey};
 use crate::kv::{Guard, LeaseId, Revision, Txn};
 use crate::limits::{DELETION_BYTES_MAX, FIELD_ERRORS_MAX, OBJECT_BYTES_MAX, STORED_BYTES_MAX};
+use crate::stamps::{self, Member};
 use crate::types::time::Time;
 use crate::types::{node, resource};
 use serde_json::{Value, json};
@@ -73,7 +75,9 @@ impl Change {
         let key = key_of(resource, new);
         let removes = new.is_terminating() && !is_held(resource, new);
 
-        let mut txn = unchanged(key.clone(), old.modified);
+        let member = |object| Member::of_json(resource.builtin_kind(), object);
+        let txn = unchanged(key.clone(), old.modified);
+        let mut txn = stamps::touch(txn, member(&old.object), member(new).filter(|_| !removes));
         if resource.builtin_kind() == "Node" && (removes || affects_scheduling(&old.object, new)) {
             txn = change_allocation(txn, new.name());
         }
@@ -162,6 +166,7 @@ pub fn create(
     } else if let Some(node) = node_of_pod(resource, object) {
         txn = change_allocation(txn, node);
     }
+    let txn = stamps::touch(txn, None, Member::of_json(resource.builtin_kind(), object));
     Ok(Change { txn, key, lease: 0, removes: false })
 }
 

@@ -46,6 +46,12 @@ impl LabelSelector {
         self.match_labels.is_empty() && self.match_expressions.is_empty()
     }
 
+    /// A label that every matching object has.
+    #[doc(hidden)]
+    pub fn required_label(&self) -> Option<(&str, &str)> {
+        self.match_labels.iter().next().map(|(key, value)| (key.as_str(), value.as_str()))
+    }
+
     /// Whether the labels match. An unknown operator matches nothing.
     pub fn matches(&self, labels: &Labels) -> bool {
         self.match_labels.iter().all(|(key, value)| labels.get(key) == Some(value))

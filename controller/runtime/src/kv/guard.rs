@@ -81,6 +81,11 @@ impl KeyState {
 }
 
 impl Guard {
+    /// The guard that a key was last changed at this revision; with 0, that it does not exist.
+    pub fn at(key: Bytes, modified: Revision) -> Self {
+        if modified == 0 { Self::Absent { key } } else { Self::Seen { key, modified } }
+    }
+
     /// The guarded key.
     pub fn key(&self) -> &Bytes {
         match self {

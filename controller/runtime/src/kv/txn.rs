@@ -2,7 +2,7 @@
 
 use super::{Guard, LeaseId, Revision};
 use crate::keys;
-use crate::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
+use crate::limits::{FENCE_BYTES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 use bytes::Bytes;
 
 /// A write to a key.
@@ -30,6 +30,11 @@ impl Write {
         match self {
             Self::Put { key, .. } | Self::Delete { key } => key,
         }
+    }
+
+    /// Whether it only changes its key's revision. Several parts of a transaction may touch one key.
+    pub fn is_touch(&self) -> bool {
+        matches!(self, Self::Put { value, lease: 0, .. } if value.is_empty())
     }
 }
 
@@ -91,6 +96,11 @@ impl Txn {
         self.write(Write::Put { key: key.into(), value: value.into(), lease })
     }
 
+    /// Sets an empty value, unless the transaction does so already.
+    pub fn touch(self, key: impl Into<Bytes>) -> Self {
+        self.put(key, Bytes::new())
+    }
+
     /// Deletes a key.
     pub fn delete(self, key: impl Into<Bytes>) -> Self {
         self.write(Write::Delete { key: key.into() })
@@ -100,9 +110,12 @@ impl Txn {
     ///
     /// # Panics
     ///
-    /// Panics if the transaction writes the key already.
+    /// Panics if the transaction writes the key already, unless both writes are touches.
     pub fn write(mut self, write: Write) -> Self {
-        assert!(self.writes.iter().all(|other| other.key() != write.key()), "{:?} is written twice", write.key());
+        if let Some(earlier) = self.write_of(write.key()) {
+            assert!(earlier.is_touch() && write.is_touch(), "{:?} is written twice", write.key());
+            return self;
+        }
 
         self.bytes += write.key().len() + OVERHEAD_BYTES;
         if let Write::Put { value, .. } = &write {
@@ -125,6 +138,27 @@ impl Txn {
             self = self.write(write);
         }
         self
+    }
+
+    /// The write of a key.
+    pub fn write_of(&self, key: &[u8]) -> Option<&Write> {
+        self.writes.iter().find(|write| *write.key() == key)
+    }
+
+    /// Whether [`Txn::and`] takes another transaction, and the result leaves room for a leader's fence.
+    pub fn can_take(&self, other: &Self) -> bool {
+        let mut write_count = self.writes.len();
+        for write in &other.writes {
+            match self.write_of(write.key()) {
+                None => write_count += 1,
+                Some(earlier) if earlier.is_touch() && write.is_touch() => {}
+                Some(_) => return false,
+            }
+        }
+
+        self.guards.len() + other.guards.len() < TXN_OPERATIONS_MAX
+            && write_count <= TXN_OPERATIONS_MAX
+            && self.bytes + other.bytes + FENCE_BYTES_MAX <= TXN_BYTES_MAX
     }
 
     /// The guards.

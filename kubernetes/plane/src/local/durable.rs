@@ -178,7 +178,7 @@ impl Role for SimulatedNodes {
         ElectionOnly::default()
     }
 
-    fn election(cache: &ElectionOnly) -> Option<&KeyValue> {
+    fn election<'a>(cache: &'a ElectionOnly, _: &str) -> Option<&'a KeyValue> {
         cache.election.as_ref()
     }
 

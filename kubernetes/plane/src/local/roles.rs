@@ -1,11 +1,10 @@
 //! Starts the scheduler and the controllers of a local control plane.
 
-use crate::controllers::Controllers;
 use crate::election::Election;
 use crate::events::Events;
 use crate::metrics::Metrics;
 use crate::replica;
-use crate::scheduler::Scheduler;
+use crate::replica::{Controllers, Scheduler};
 use crate::selection::{SCHEDULER, Selection};
 use mechi_model::kv::Kv;
 use std::sync::Arc;
@@ -27,12 +26,12 @@ pub(super) fn spawn_roles(
     if selection.has(SCHEDULER) {
         let role_metrics = metrics.clone();
         let events = events.clone();
-        let scheduler = move || Scheduler::new(role_metrics.clone()).reporting(events.clone());
+        let scheduler = move || Scheduler::new(events.sink(), role_metrics.clone());
         tasks.spawn(replica::run(kv.clone(), scheduler, identity.clone(), election, metrics.clone(), stop.clone()));
     }
 
     let role_metrics = metrics.clone();
     let selection = selection.clone();
-    let controllers = move || Controllers::new(role_metrics.clone()).only(&selection).reporting(events.clone());
+    let controllers = move || Controllers::new(selection.reconcilers(), events.sink(), role_metrics.clone());
     tasks.spawn(replica::run(kv.clone(), controllers, identity, election, metrics.clone(), stop.clone()));
 }

@@ -2,14 +2,13 @@
 //! strategy.
 //!
 //! A Deployment has one ReplicaSet for each template. A rollout is a series of steps, each of which scales the new
-//! ReplicaSet up or old ones down. The controller **watches** Deployments, their ReplicaSets, ReplicaSets without a
-//! controller, and pods that stop. It **writes** ReplicaSets, and the Deployment's status and revision. It never writes
-//! a pod.
+//! ReplicaSet up or old ones down. The controller writes ReplicaSets, and the Deployment's status and revision. It
+//! never writes a pod.
 //!
 //! # Stale caches and crashes
 //!
-//! Each step changes the ReplicaSets and the Deployment in one transaction, which guards the Deployment and every
-//! ReplicaSet whose numbers it has used. So no reader sees half a step, and if two controllers plan the same step, only
+//! Each step changes the ReplicaSets and the Deployment in one transaction, and any write of one of its ReplicaSets
+//! touches its [stamp](mechi_model::stamps). So no reader sees half a step, and if two controllers plan the same step, only
 //! one can commit it. The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
 
 mod annotations;
@@ -18,18 +17,19 @@ mod strategy;
 mod status;
 
 pub use annotations::REVISION;
-pub(super) use replica_sets::selects;
 pub use replica_sets::{HASH_LABEL, undo};
 pub use strategy::bounds;
 
-use super::{Now, Plan, pods};
+use super::{Now, Plan, has_room, pods};
 use mechi_model::cache::Cache;
-use mechi_model::client::change::{self, Deletion, seen};
+use mechi_model::client::change::{self, Deletion};
 use mechi_model::keys::ObjectKey;
-use mechi_model::kv::{Guard, Txn};
-use mechi_model::limits::{HISTORY_BATCH_MAX, HISTORY_GUARDS_MAX};
+use mechi_model::kv::Txn;
+use mechi_model::limits::HISTORY_BATCH_MAX;
 use mechi_model::types::resource::{Resource as _, Stored};
+use mechi_model::types::selector::LabelSelector;
 use mechi_model::types::workload::{Deployment, ReplicaSet};
+use mechi_model::writes;
 use replica_sets::ReplicaSets;
 use strategy::Resize;
 
@@ -38,6 +38,10 @@ const DEFAULT_HISTORY_LIMIT: i32 = 10;
 
 /// Reconciles a Deployment.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    super::reconciler::recorded(cache, now, |cache| decide(cache, key, now)).0
+}
+
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     let Some(deployment) = cache.get::<Deployment>(key.namespace(), key.name()) else {
         return Plan::default();
     };
@@ -68,7 +72,7 @@ struct RolloutStep<'a> {
     sets: &'a ReplicaSets<'a>,
     /// The Deployment as it will be written.
     updated: Deployment,
-    /// The writes and guards of ReplicaSets.
+    /// The writes of ReplicaSets.
     txn: Txn,
     plan: Plan,
 }
@@ -102,9 +106,11 @@ impl<'a> RolloutStep<'a> {
 
     /// Adopts orphaned ReplicaSets that match the selector, and releases owned ones that no longer match.
     fn claim_replica_sets(&mut self) {
-        for set in self.cache.in_namespace::<ReplicaSet>(&self.deployment.metadata.namespace) {
+        let label = self.deployment.spec.selector.as_ref().and_then(LabelSelector::required_label);
+        let orphans = self.cache.orphans::<ReplicaSet>(&self.deployment.metadata.namespace, label);
+        for set in self.sets.all().chain(orphans) {
             let Some(claimed) = replica_sets::with_new_owners(set, self.deployment) else { continue };
-            if !self.add_if_room(write_set(set, &claimed)) || self.txn.writes().len() == HISTORY_BATCH_MAX {
+            if !self.write_set(set, &claimed) {
                 return;
             }
         }
@@ -113,14 +119,16 @@ impl<'a> RolloutStep<'a> {
     /// Returns whether the step writes the new ReplicaSet.
     fn update_new_set(&mut self, new_set: &Stored<ReplicaSet>) -> bool {
         let Some(updated) = self.sets.updated_new_set(new_set, self.deployment) else { return false };
-        self.add_if_room(write_set(new_set, &updated))
+        self.write_set(new_set, &updated)
     }
 
     fn create_new_set(&mut self) {
         let deployment = self.deployment;
-        let Some(namespace) = pods::active_namespace(self.cache, &deployment.metadata.namespace) else { return };
+        if pods::active_namespace(self.cache, &deployment.metadata.namespace).is_none() {
+            return;
+        }
         let size = strategy::initial_size(self.sets, deployment);
-        let Some(set) = replica_sets::new_set(self.sets, deployment, size, self.now.time) else { return };
+        let Some(set) = replica_sets::new_set(self.cache, self.sets, deployment, size, self.now.time) else { return };
 
         let key = set.key();
         if self.cache.object(&key).is_some() {
@@ -131,30 +139,12 @@ impl<'a> RolloutStep<'a> {
             return;
         }
 
-        // The new size was computed from the sizes of the other ReplicaSets, so they must not have changed.
-        for old_set in self.sets.all() {
-            self.guard_unchanged(old_set);
-        }
-        let creation = Txn::new()
-            .guard(seen(namespace))
-            .guard(Guard::Absent { key: key.to_string().into() })
-            .put(key.to_string(), set.to_stored());
-        self.add(creation);
+        self.txn = writes::put(None, Some(&set));
         annotations::copy_revision(&set, &mut self.updated);
         self.report_scaling(&set, 0, size);
     }
 
-    /// Scales some ReplicaSets, and guards the others, whose sizes have gone into the decision.
     fn resize(&mut self, resizes: &[Resize<'_>]) {
-        if resizes.is_empty() {
-            return;
-        }
-
-        for set in self.sets.all() {
-            if resizes.iter().all(|resize| resize.set.created != set.created) {
-                self.guard_unchanged(set);
-            }
-        }
         for resize in resizes {
             self.scale(resize.set, resize.replicas);
         }
@@ -169,10 +159,8 @@ impl<'a> RolloutStep<'a> {
         }
         annotations::record_deployment_size(&mut scaled, self.deployment);
 
-        if self.add_if_room(write_set(set, &scaled)) {
+        if self.write_set(set, &scaled) {
             self.report_scaling(set, set.desired_replicas(), replicas);
-        } else {
-            self.guard_unchanged(set);
         }
     }
 
@@ -184,52 +172,31 @@ impl<'a> RolloutStep<'a> {
         }
     }
 
-    /// Guards that a ReplicaSet has not changed since it was read. A long history would not fit into the transaction,
-    /// so only some of the ReplicaSets without pods are guarded.
-    fn guard_unchanged(&mut self, set: &Stored<ReplicaSet>) {
-        if !replica_sets::is_empty(set) || self.txn.guards().len() < HISTORY_GUARDS_MAX {
-            self.add(Txn::new().guard(seen(set)));
+    /// Replaces a ReplicaSet if that leaves room in the transaction for the Deployment. Returns whether it did.
+    fn write_set(&mut self, old: &Stored<ReplicaSet>, updated: &ReplicaSet) -> bool {
+        let write = writes::put(Some(old), Some(updated));
+        let fits = has_room(&self.txn, &write, self.updated.to_stored().len());
+        if fits {
+            self.txn = std::mem::take(&mut self.txn).and(write);
         }
+        fits
     }
 
-    /// Adds a write if that leaves room in the transaction for the Deployment. Returns whether the write was added.
-    fn add_if_room(&mut self, write: Txn) -> bool {
-        let has_room = self.txn.fits_with(&write.clone().and(self.write_deployment()));
-        if has_room {
-            self.add(write);
-        }
-        has_room
-    }
-
-    fn add(&mut self, part: Txn) {
-        self.txn = std::mem::take(&mut self.txn).and(part);
-    }
-
-    /// Writes the Deployment, guarded by its version.
-    fn write_deployment(&self) -> Txn {
-        Txn::new().guard(seen(self.deployment)).put(self.deployment.key().to_string(), self.updated.to_stored())
-    }
-
-    /// Adds the Deployment with its new status to the transaction, unless nothing changes at all.
+    /// Adds the Deployment with its new status to the transaction, if it changes.
     fn finish(mut self) -> Plan {
         self.updated.status = status::compute(self.sets, &self.updated, self.now, &mut self.plan);
+        if self.updated.to_stored() != self.deployment.to_stored() {
+            self.txn = self.txn.and(writes::put(Some(self.deployment), Some(&self.updated)));
+        }
 
-        if !self.txn.is_empty() || self.updated.to_stored() != self.deployment.to_stored() {
-            let deployment_write = self.write_deployment();
-            self.plan.txns.push(self.txn.and(deployment_write));
+        if !self.txn.is_empty() {
+            self.plan.txns.push(self.txn);
         }
         self.plan
     }
 }
 
-/// Replaces a ReplicaSet, guarded by its version.
-fn write_set(old: &Stored<ReplicaSet>, updated: &ReplicaSet) -> Txn {
-    Txn::new().guard(seen(old)).put(old.key().to_string(), updated.to_stored())
-}
-
 /// Deletes the old ReplicaSets beyond `revisionHistoryLimit`, except those that still have pods.
-///
-/// Each deletion guards its ReplicaSet's version, so one that a rollback has revived meanwhile stays.
 fn trim_history(sets: &ReplicaSets<'_>, deployment: &Deployment, now: Now) -> Txn {
     let limit = deployment.spec.revision_history_limit.unwrap_or(DEFAULT_HISTORY_LIMIT);
     let mut history: Vec<_> = sets.old.iter().copied().filter(|set| !set.metadata.is_terminating()).collect();

@@ -2,7 +2,7 @@
 //! This module finds the new ReplicaSet, builds it, and keeps it up to date.
 
 use super::annotations::{self, revision};
-use mechi_model::cache::Cache;
+use mechi_model::cache::{Cache, ReflectorCache as _};
 use mechi_model::client::defaults::Defaults as _;
 use mechi_model::digest::{fnv, letters};
 use mechi_model::identity::derived;
@@ -116,6 +116,7 @@ pub(super) fn clamp_replicas(pods: i64) -> i32 {
 
 /// Builds the ReplicaSet of the current template. `None` if the Deployment has no selector.
 pub(super) fn new_set(
+    cache: &Cache,
     sets: &ReplicaSets<'_>,
     deployment: &Stored<Deployment>,
     replicas: i32,
@@ -130,7 +131,7 @@ pub(super) fn new_set(
 
     let name = format!("{}-{hash}", deployment.metadata.name);
     let metadata = ObjectMeta {
-        uid: derived(&deployment.metadata.uid, deployment.modified, now, &name),
+        uid: derived(&deployment.metadata.uid, cache.at(), now, &name),
         name,
         namespace: deployment.metadata.namespace.clone(),
         generation: 1,
@@ -179,7 +180,7 @@ pub(super) fn with_new_owners(set: &Stored<ReplicaSet>, deployment: &Deployment)
 }
 
 /// Whether a Deployment's selector matches a ReplicaSet. An empty selector, which the API refuses, matches none.
-pub(in crate::controllers) fn selects(deployment: &Deployment, set: &ObjectMeta) -> bool {
+fn selects(deployment: &Deployment, set: &ObjectMeta) -> bool {
     deployment.spec.selector.as_ref().is_some_and(|selector| !selector.is_empty() && selector.matches(&set.labels))
 }
 

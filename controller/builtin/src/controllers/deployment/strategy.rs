@@ -137,8 +137,9 @@ fn recreate<'a>(cache: &Cache, sets: &ReplicaSets<'a>, limits: Limits) -> Vec<Re
         return scale_downs;
     }
 
-    // A terminating pod still runs, but its ReplicaSet's status does not count it.
-    let has_old_pods = sets.old.iter().any(|set| replica_set::owned(cache, set).any(|pod| !pod.has_ended()));
+    // A terminating pod still runs, but its ReplicaSet's status does not count it. A set of size 0 gets no new pod,
+    // so a stale cache can only make the rollout wait.
+    let has_old_pods = sets.old.iter().any(|set| replica_set::owned(cache.advice(), set).any(|pod| !pod.has_ended()));
     match sets.new {
         Some(new) if !has_old_pods && size(new) != limits.desired => vec![Resize::new(new, limits.desired)],
         _ => Vec::new(),

@@ -1,6 +1,6 @@
 //! The Job controller: runs pods until enough have succeeded, or too many have failed.
 //!
-//! It **watches** Jobs, their pods, and pods without a controller. It **writes** pods and the Job's status, and deletes
+//! It writes pods and the Job's status, and deletes
 //! a finished Job after its `ttlSecondsAfterFinished`. A Job ends in two stages, as in Kubernetes. A first condition
 //! announces the outcome, and the final one follows when all pods have stopped:
 //!
@@ -13,7 +13,7 @@
 //!
 //! A finalizer keeps each pod until its result is counted, so the result of a deleted pod is not lost. One [`Step`],
 //! which is a single transaction, removes the finalizer and adds the result to the status, so no crash counts a pod
-//! twice or not at all. The step also compares and rewrites the Job, so two controllers cannot exceed its parallelism.
+//! twice or not at all. Reading the pods guards their stamp, so two controllers cannot exceed the parallelism.
 
 mod indexes;
 mod tracking;
@@ -23,7 +23,7 @@ mod verdict;
 mod scaling;
 
 pub(crate) use tracking::INDEX;
-pub(super) use tracking::has_stray_finalizer;
+pub(super) use tracking::is_tracked;
 
 use super::fields::{add_seconds, has_condition, time_at};
 use super::step::Step;
@@ -37,17 +37,17 @@ use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::writes;
 use serde_json::{Value, json};
 use tally::Tally;
-use tracking::{has_stopped, is_tracked, remove_finalizer};
+use tracking::{has_stopped, has_stray_finalizer, remove_finalizer};
 use verdict::Outcome;
 
 /// Reconciles a Job, or a pod whose Job is gone.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     if key.kind == Kind::Pod {
         return Plan::writing(release_stray_pod(cache, key));
     }
 
     let mut is_expired = false;
-    let mut plan = Step::locking(cache, key, now, |step| {
+    let mut plan = Step::run(cache, key, now, |step| {
         let job = step.owner;
         if !matches!(job.text("spec.managedBy"), "" | "kubernetes.io/job-controller") {
             return;
@@ -60,8 +60,11 @@ pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         }
     });
 
-    // A step can update its Job but cannot delete it, so the deletion is a separate transaction.
-    if is_expired && let Some(deletion) = cache.any(key).and_then(|job| writes::delete(key, job, "Foreground", now)) {
+    // A step can update its Job but cannot delete it, so the deletion is a step of its own.
+    if is_expired
+        && plan.is_empty()
+        && let Some(deletion) = cache.any(key).and_then(|job| writes::delete(key, job, "Foreground", now))
+    {
         plan.txns.push(deletion);
     }
     plan

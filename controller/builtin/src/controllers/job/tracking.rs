@@ -23,7 +23,7 @@ const DISMISSED: &str = "mechi.dev/dismissed";
 pub(crate) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 /// Whether a pod has not been counted yet.
-pub(super) fn is_tracked(pod: &Pod) -> bool {
+pub(in crate::controllers) fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.finalizers.iter().any(|finalizer| finalizer == FINALIZER)
 }
 
@@ -39,12 +39,12 @@ pub(super) fn remove_finalizer(pod: &mut Value) {
 
 /// Whether a pod has the finalizer, but no Job that could count it. A Job that cannot be parsed is assumed to own the
 /// pod, since we cannot compare uids.
-pub(in crate::controllers) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> bool {
+pub(super) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> bool {
     if !is_tracked(pod) {
         return false;
     }
     let Some(owner) = pod.metadata.controller() else { return true };
-    let Some(job) = cache.any(&ObjectKey::of_resource(JOBS, &pod.metadata.namespace, &owner.name)) else {
+    let Some(job) = cache.lifecycle(&ObjectKey::of_resource(JOBS, &pod.metadata.namespace, &owner.name)) else {
         return true;
     };
     job.meta().is_some_and(|meta| meta.uid != owner.uid)
@@ -53,7 +53,7 @@ pub(in crate::controllers) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> b
 /// Deletes a pod without counting it as a failure. Returns whether the deletion was added to the step.
 pub(super) fn dismiss(step: &mut Step<'_>, pod: &Pod) -> bool {
     let key = pod.key();
-    let Some(mut stored) = step.cache.any(&key).and_then(|pod| pod.to_stored(&key)) else { return false };
+    let Some(mut stored) = step.cache.advice().any(&key).and_then(|pod| pod.to_stored(&key)) else { return false };
     fields::set_annotation(&mut stored.object, DISMISSED, "true");
     let default_policy = "";
     let Some(deletion) = writes::delete_stored(&key, &stored, default_policy, step.now) else { return false };

@@ -4,15 +4,16 @@
 use super::{NodeStep, health};
 use crate::controllers::{Event, Now};
 use mechi_model::cache::Cache;
-use mechi_model::client::change::{Rules as _, seen};
+use mechi_model::client::change::Rules as _;
 use mechi_model::keys::ObjectKey;
-use mechi_model::kv::{Guard, Txn};
+use mechi_model::kv::Txn;
 use mechi_model::limits::EVICT_BATCH_MAX;
 use mechi_model::types::meta::{Condition, holds, set_condition};
 use mechi_model::types::node::{Node, Taint};
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::time::Time;
+use mechi_model::writes;
 
 /// The reason of the condition `DisruptionTarget` of a pod that was evicted because of a taint.
 pub const BY_TAINT: &str = "DeletionByTaintManager";
@@ -52,7 +53,7 @@ impl NodeStep<'_> {
             return;
         }
 
-        let mut txn = self.node_guards();
+        let mut txn = Txn::new();
         for pod in self.cache.on_node(&self.node.metadata.name) {
             if pod.has_ended() || !holds(&pod.status.conditions, "Ready") {
                 continue;
@@ -84,7 +85,7 @@ impl NodeStep<'_> {
         }
 
         let now = self.now;
-        let mut txn = self.node_guards();
+        let mut txn = Txn::new();
         for pod in self.cache.on_node(&node.metadata.name).filter(|pod| pod.is_active()) {
             let Stay::Until(deadline) = allowed_stay(pod, node) else { continue };
             if now.time < deadline {
@@ -108,18 +109,11 @@ impl NodeStep<'_> {
             self.plan.txns.push(txn);
         }
     }
-
-    /// Guards that the node is still as the cache has it.
-    fn node_guards(&self) -> Txn {
-        self.guard_missing_heartbeat(Txn::new().guard(seen(self.node)))
-    }
 }
 
 /// Deletes the pods of a deleted node without a grace period: no agent is left to confirm that they have stopped.
 pub(super) fn delete_orphaned_pods(cache: &Cache, node: &ObjectKey, now: Now) -> Option<Txn> {
-    // The node may have registered again.
-    let mut txn = Txn::new().guard(Guard::Absent { key: node.to_string().into() });
-
+    let mut txn = Txn::new();
     for pod in cache.on_node(node.name()) {
         let message = "PodGC: node no longer exists";
         let Some(deletion) = delete_with_reason(pod, Some(0), "DeletionByPodGC", message, now.time) else { continue };
@@ -149,14 +143,11 @@ pub(crate) fn delete_with_reason(
     let mut updated = pod.to_object();
     set_condition(&mut updated.status.conditions, disruption, now);
 
-    let txn = Txn::new().guard(seen(pod));
     let stays_as_terminating = updated.begin_deletion(grace_seconds, now);
     if !stays_as_terminating {
-        return Some(txn.delete(pod.key().to_string()));
+        return Some(writes::put(Some(pod), None));
     }
-
-    let value = updated.to_stored();
-    (value != pod.to_stored()).then(|| txn.put(pod.key().to_string(), value))
+    (updated.to_stored() != pod.to_stored()).then(|| writes::put(Some(pod), Some(&updated)))
 }
 
 fn mark_not_ready(pod: &Stored<Pod>, now: Time) -> Txn {
@@ -165,10 +156,10 @@ fn mark_not_ready(pod: &Stored<Pod>, now: Time) -> Txn {
         condition.status = "False".to_owned();
         condition.last_transition_time = Some(now);
     }
-    Txn::new().guard(seen(pod)).put(pod.key().to_string(), updated.to_stored())
+    writes::put(Some(pod), Some(&updated))
 }
 
 /// Whether a transaction can take the write of another pod. The next reconcile handles the rest.
 fn has_room(txn: &Txn, write: &Txn) -> bool {
-    txn.writes().len() < EVICT_BATCH_MAX && txn.fits_with(write)
+    txn.guards().len() < EVICT_BATCH_MAX && crate::controllers::has_room(txn, write, 0)
 }

@@ -2,7 +2,7 @@
 //! many nodes at once. Each zone has a *brake*: a stored record that spaces out evictions, and stops them when too many
 //! nodes are lost.
 //!
-//! It **watches** nodes, their heartbeats, the brakes of zones, and the pods of unhealthy nodes. It **writes** the
+//! It writes the
 //! conditions and taints of nodes, the brakes, and the pods that it marks as not ready or evicts. Each of these steps
 //! is one transaction, computed from the result of the step before:
 //!
@@ -19,8 +19,8 @@
 //!
 //! # Stale caches and crashes
 //!
-//! Every write of a node or its pods guards the node's version, and also the absence of its heartbeat if the cache
-//! shows no heartbeat. So a stale cache cannot harm a node that is back. The times that the controller waits for are
+//! Each step reads the node, its heartbeat and its zone's brake, and so guards them: a stale cache cannot harm a node
+//! that is back. The other nodes only advise. The times that the controller waits for are
 //! stored, in the taint and in the zone's brake, so a new leader goes on where the last one stopped.
 //!
 //! Conditions, taints, zones and messages follow Kubernetes' `pkg/controller/nodelifecycle`,
@@ -37,13 +37,14 @@ pub use zone::{Brake, Disruption, zone_of};
 
 use super::{Event, InvolvedObject, Now, Plan};
 use mechi_model::cache::Cache;
-use mechi_model::client::change::{Rules as _, seen};
-use mechi_model::keys::{self, ObjectKey};
-use mechi_model::kv::{Guard, Txn};
+use mechi_model::client::change::Rules as _;
+use mechi_model::keys::ObjectKey;
+use mechi_model::kv::Txn;
 use mechi_model::limits::{EVICTION_SECONDS_MIN, NODE_STARTUP_SECONDS};
 use mechi_model::types::node::Node;
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::time::Time;
+use mechi_model::writes;
 use zone::Zone;
 
 /// Reconciles a node, or the pods of a deleted node.
@@ -52,6 +53,10 @@ use zone::Zone;
 /// leader pauses them for one heartbeat period, since nodes may have lost their connection together with the former
 /// leader.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, evictions_from_ms: u64) -> Plan {
+    super::reconciler::recorded(cache, now, |cache| decide(cache, key, now, evictions_from_ms)).0
+}
+
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now, evictions_from_ms: u64) -> Plan {
     let Some(node) = cache.get::<Node>("", key.name()) else {
         // A node that cannot be parsed still exists.
         let is_deleted = cache.object(key).is_none();
@@ -67,7 +72,6 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, evictions_from_ms: u6
         plan: Plan::default(),
     };
     step.run();
-    assert!(step.plan.txns.len() <= 1, "each step is computed from the result of the one before");
     step.plan
 }
 
@@ -182,21 +186,12 @@ impl NodeStep<'_> {
             updated.metadata.generation += 1;
         }
 
-        let txn = txn.guard(seen(self.node)).put(self.node.key().to_string(), updated.to_stored());
-        let txn = self.guard_missing_heartbeat(updated.add_related_writes(txn));
-        self.plan.txns.push(txn);
-    }
-
-    /// Adds the guard that a node without a heartbeat still has none.
-    fn guard_missing_heartbeat(&self, txn: Txn) -> Txn {
-        if self.has_heartbeat {
-            return txn;
-        }
-        txn.guard(Guard::Absent { key: keys::heartbeat(&self.node.metadata.name).into() })
+        let txn = txn.and(writes::put(Some(self.node), Some(&updated)));
+        self.plan.txns.push(updated.add_related_writes(txn));
     }
 
     fn record_about(&mut self, key: &ObjectKey, event: Event) {
-        self.plan.notes.push(event.involving(InvolvedObject::of(self.cache, key)));
+        self.plan.notes.push(event.involving(InvolvedObject::of(self.cache.advice(), key)));
     }
 }
 

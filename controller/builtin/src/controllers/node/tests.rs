@@ -1,10 +1,12 @@
 //! The node controller on a store in memory, step by step.
 
 use super::*;
+use crate::controllers::dispatch::PlanResult;
 use mechi_model::cache::ReflectorCache as _;
-use mechi_model::keys::{Kind, prefix_end};
+use mechi_model::keys::{self, Kind, prefix_end};
 use mechi_model::kv::memory::Memory;
 use mechi_model::kv::{Batch, Outcome};
+use mechi_model::queue::Priority;
 use mechi_model::types::pod::Pod;
 use serde_json::{Value, json};
 
@@ -365,10 +367,16 @@ fn a_late_write_of_a_disruption_is_corrected_although_all_nodes_are_ready() {
         rig.put(&format!("nodes/n{n}"), &node(n, "", "True"));
     }
     rig.settle(&[0, 1]);
+    dispatcher.changed(&rig.cache, &Default::default(), Priority::Review);
+    while let Some((task, plan)) = dispatcher.next(&rig.cache, rig.now) {
+        assert!(plan.is_empty());
+        dispatcher.ended(&task, &PlanResult::Written(None), rig.now);
+    }
+
     rig.write(&Txn::new().put(keys::brake(":"), stale));
     assert_eq!(rig.brake(":").state, Disruption::FullDisruption);
     let changes = mechi_model::cache::Changes { objects: Vec::new(), coords: vec![keys::Coord::Brake(":".to_owned())] };
-    dispatcher.changed(&rig.cache, &changes, mechi_model::queue::Priority::Change);
+    dispatcher.changed(&rig.cache, &changes, Priority::Change);
     let (_, plan) = dispatcher.next(&rig.cache, rig.now).expect("a node is reconciled");
     plan.txns.iter().for_each(|txn| drop(rig.write(txn)));
     assert_eq!(rig.brake(":").state, Disruption::Normal);

@@ -8,11 +8,11 @@
 //! rewrites it. So two controllers cannot both taint a node in the same interval, and a controller whose cached brake
 //! is stale is refused.
 
-use super::health::{has_heartbeat, is_not_ready};
+use super::health::is_not_ready;
 use crate::controllers::Event;
 use mechi_model::cache::Cache;
 use mechi_model::keys;
-use mechi_model::kv::{Guard, Revision, Txn};
+use mechi_model::kv::Txn;
 use mechi_model::limits::BRAKE_PERCENT;
 use mechi_model::types::node::Node;
 use mechi_model::types::time::Time;
@@ -67,8 +67,6 @@ pub(super) fn is_disrupted(cache: &Cache, node: &Node) -> bool {
 pub(super) struct Zone {
     name: String,
     stored: Brake,
-    /// The revision of the stored brake. It is 0 if there is none, as for any missing key.
-    stored_revision: Revision,
     census: Census,
     stops_evictions: bool,
 }
@@ -77,8 +75,9 @@ impl Zone {
     /// Determines the state of a node's zone. That requires counting the nodes of all zones.
     pub(super) fn of(cache: &Cache, node: &Node) -> Self {
         let mut censuses = BTreeMap::<Location<'_>, Census>::new();
+        let has_heartbeat = cache.heartbeats();
         for other in cache.all::<Node>() {
-            censuses.entry(Location::of(other)).or_default().count(cache, other);
+            censuses.entry(Location::of(other)).or_default().count(other, &has_heartbeat);
         }
 
         let census = censuses.get(&Location::of(node)).copied().unwrap_or_default();
@@ -95,7 +94,6 @@ impl Zone {
         Self {
             name,
             stored: stored.map_or_else(Brake::default, |stored| Brake::read(&stored.value)),
-            stored_revision: stored.map_or(0, |stored| stored.modified),
             census,
             stops_evictions,
         }
@@ -146,7 +144,7 @@ impl Zone {
     fn write(&self, brake: &Brake) -> Txn {
         let key = keys::brake(&self.name);
         let value = serde_json::to_vec(brake).expect("a brake has no keys but its fields");
-        Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: self.stored_revision }).put(key, value)
+        Txn::new().put(key, value)
     }
 }
 
@@ -174,8 +172,8 @@ struct Census {
 impl Census {
     /// A ready node without a heartbeat counts as not ready: many nodes may be lost at once, but the controller marks
     /// them one by one.
-    fn count(&mut self, cache: &Cache, node: &Node) {
-        let is_silent = node.is_ready() && !has_heartbeat(cache, &node.metadata.name);
+    fn count(&mut self, node: &Node, has_heartbeat: impl Fn(&str) -> bool) {
+        let is_silent = node.is_ready() && !has_heartbeat(&node.metadata.name);
         if is_not_ready(node) || is_silent {
             self.not_ready += 1;
         } else if node.is_ready() {

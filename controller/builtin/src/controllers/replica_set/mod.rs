@@ -1,7 +1,6 @@
 //! The ReplicaSet controller: keeps exactly the desired number of pods.
 //!
-//! It **watches** ReplicaSets, their pods, pods without a controller, and the namespace with its ServiceAccounts. It
-//! **writes** pods and the ReplicaSet's status. One reconcile does the first of these that is needed:
+//! It writes pods and the ReplicaSet's status. One reconcile does the first of these that is needed:
 //!
 //! 1. It adopts the pods that its selector matches, and releases those that it no longer matches.
 //! 2. It creates missing pods, or deletes surplus ones.
@@ -9,25 +8,26 @@
 //!
 //! # Stale caches and crashes
 //!
-//! The ReplicaSet acts as a lock: every transaction that changes pods also compares and rewrites it. A stale cache that
-//! lacks the pods of an earlier transaction also has an old version of the ReplicaSet, so the store refuses its plan.
-//! Two controllers therefore cannot create one pod too many. Pods and status change in one transaction, so a crash
-//! leaves nothing half done.
+//! Reading its pods guards their [stamp](mechi_model::stamps). A stale cache that lacks a pod, or still counts one, has
+//! an old stamp, so the store refuses its plan. Two controllers therefore cannot create or delete one pod too many. Pods
+//! and status change in one transaction, so a crash leaves nothing half done.
 
-use super::{Now, Plan, pods};
+use super::{Now, Plan, has_room, pods};
 use crate::limits::CREATE_RETRY_MS;
-use mechi_model::cache::Cache;
-use mechi_model::client::change::{self, Deletion, attempt, generated, seen};
+use mechi_model::cache::{Cache, ReflectorCache as _};
+use mechi_model::client::change::{self, Deletion, attempt, generated};
 use mechi_model::client::defaults::Defaults as _;
 use mechi_model::identity::derived;
 use mechi_model::keys::{Kind, ObjectKey};
-use mechi_model::kv::{Guard, Txn};
+use mechi_model::kv::Txn;
 use mechi_model::limits::REPLICA_BATCH_MAX;
 use mechi_model::types::meta::{Condition, ObjectMeta, OwnerReference, holds, set_condition};
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::{Resource as _, Stored, to_json};
 use mechi_model::types::time::Time;
 use mechi_model::types::workload::{ReplicaSet, ReplicaSetStatus};
+use mechi_model::{stamps, writes};
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -42,6 +42,10 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Reconciles a ReplicaSet.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+    super::reconciler::recorded(cache, now, |cache| decide(cache, key, now)).0
+}
+
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     let mut plan = Plan::default();
     let Some(set) = cache.get::<ReplicaSet>(key.namespace(), key.name()) else {
         return plan;
@@ -59,7 +63,7 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         if active.len() < desired {
             scale_up(cache, set, &active, desired - active.len(), now, &mut plan);
         } else if active.len() > desired {
-            scale_down(set, &active, active.len() - desired, now, &mut plan);
+            scale_down(cache, set, &active, active.len() - desired, now, &mut plan);
         }
     }
 
@@ -84,17 +88,12 @@ fn controls(set: &ReplicaSet, pod: &Pod) -> bool {
     pod.metadata.controller().is_some_and(|controller| controller.uid == set.metadata.uid)
 }
 
-/// Writes the ReplicaSet with a status, guarded by its version. Every transaction of this controller includes this
-/// write, which makes the ReplicaSet a lock.
+/// Writes the ReplicaSet's status, unless it is unchanged.
 fn write_set(set: &Stored<ReplicaSet>, status: ReplicaSetStatus) -> Txn {
-    let mut updated = set.to_object();
-    updated.status = status;
-    Txn::new().guard(seen(set)).put(set.key().to_string(), updated.to_stored())
-}
-
-/// Whether `part` fits into the transaction, leaving room for the write of the ReplicaSet.
-fn has_room(txn: &Txn, part: &Txn, set: &Stored<ReplicaSet>) -> bool {
-    txn.fits_with(&part.clone().and(write_set(set, set.status.clone())))
+    if status == set.status {
+        return Txn::new();
+    }
+    writes::put(Some(set), Some(&ReplicaSet { status, ..set.to_object() }))
 }
 
 /// Adopts orphaned pods that match the selector, and releases owned pods that no longer match. `None` if there is
@@ -103,8 +102,10 @@ fn claim_pods(cache: &Cache, set: &Stored<ReplicaSet>) -> Option<Txn> {
     let selector = set.spec.selector.as_ref()?;
     let mut txn = Txn::new();
     let mut status = set.status.clone();
+    let set_bytes = LazyCell::new(|| set.to_stored().len());
 
-    for pod in cache.in_namespace::<Pod>(&set.metadata.namespace).filter(|pod| !pod.metadata.is_terminating()) {
+    let orphans = cache.orphans::<Pod>(&set.metadata.namespace, selector.required_label());
+    for pod in owned(cache, set).chain(orphans).filter(|pod| !pod.metadata.is_terminating()) {
         let is_selected = selector.matches(&pod.metadata.labels);
         let is_adopted = is_selected && pod.metadata.controller().is_none() && !pod.has_ended();
         let is_released = !is_selected && controls(set, pod);
@@ -118,8 +119,8 @@ fn claim_pods(cache: &Cache, set: &Stored<ReplicaSet>) -> Option<Txn> {
         } else {
             updated.metadata.owner_references.retain(|owner| owner.uid != set.metadata.uid);
         }
-        let write = Txn::new().guard(seen(pod)).put(pod.key().to_string(), updated.to_stored());
-        if txn.writes().len() == REPLICA_BATCH_MAX || !has_room(&txn, &write, set) {
+        let write = writes::put(Some(pod), Some(&updated));
+        if !has_room(&txn, &write, *set_bytes) {
             break;
         }
         txn = txn.and(write);
@@ -145,14 +146,16 @@ fn scale_up(
     now: Now,
     plan: &mut Plan,
 ) {
-    let Some(namespace) = pods::active_namespace(cache, &set.metadata.namespace) else { return };
+    if pods::active_namespace(cache, &set.metadata.namespace).is_none() {
+        return;
+    }
 
-    // The guard keeps new pods out of a namespace that has begun to terminate.
-    let mut txn = Txn::new().guard(seen(namespace));
+    let set_bytes = set.to_stored().len();
+    let mut txn = Txn::new();
     let mut created = Vec::new();
     let mut refusal = None;
     for name in free_names(cache, set).take(missing.min(REPLICA_BATCH_MAX)) {
-        let pod = match admit(cache, &new_pod(set, name, now.time)) {
+        let pod = match admit(cache, &new_pod(cache, set, name, now.time)) {
             Ok(pod) => pod,
             Err(message) => {
                 refusal = Some(message);
@@ -161,9 +164,8 @@ fn scale_up(
             }
         };
 
-        let key = pod.key().to_string();
-        let write = Txn::new().guard(Guard::Absent { key: key.clone().into() }).put(key, pod.to_stored());
-        if !has_room(&txn, &write, set) {
+        let write = writes::put(None, Some(&pod));
+        if !has_room(&txn, &write, set_bytes) {
             break;
         }
         // Two generated names may collide.
@@ -192,20 +194,20 @@ fn scale_up(
     }
 }
 
-/// Generates names for new pods. They are derived from the ReplicaSet's version, since a controller draws no random
+/// Generates names for new pods. They are derived from the cache's revision, since a controller draws no random
 /// numbers. So a name that is in use must be skipped here: every retry would fail on it again.
 fn free_names(cache: &Cache, set: &Stored<ReplicaSet>) -> impl Iterator<Item = String> {
     let prefix = format!("{}-", set.metadata.name);
     (0..10 * REPLICA_BATCH_MAX)
-        .map(move |position| generated(&prefix, attempt(set.created, set.modified, position)))
-        .filter(|name| cache.object(&ObjectKey::new(Kind::Pod, &set.metadata.namespace, name)).is_none())
+        .map(move |position| generated(&prefix, attempt(set.created, cache.at(), position)))
+        .filter(|name| cache.advice().object(&ObjectKey::new(Kind::Pod, &set.metadata.namespace, name)).is_none())
 }
 
 /// A pod from the template.
-fn new_pod(set: &Stored<ReplicaSet>, name: String, now: Time) -> Pod {
+fn new_pod(cache: &Cache, set: &Stored<ReplicaSet>, name: String, now: Time) -> Pod {
     let template = &set.spec.template;
     let metadata = ObjectMeta {
-        uid: derived(&set.metadata.uid, set.modified, now, &name),
+        uid: derived(&set.metadata.uid, cache.at(), now, &name),
         name,
         generate_name: format!("{}-", set.metadata.name),
         namespace: set.metadata.namespace.clone(),
@@ -247,16 +249,25 @@ fn admit(cache: &Cache, pod: &Pod) -> Result<Pod, String> {
 }
 
 /// Deletes as many of the surplus pods as fit into one transaction.
-fn scale_down(set: &Stored<ReplicaSet>, active: &[&Stored<Pod>], surplus: usize, now: Now, plan: &mut Plan) {
+fn scale_down(
+    cache: &Cache,
+    set: &Stored<ReplicaSet>,
+    active: &[&Stored<Pod>],
+    surplus: usize,
+    now: Now,
+    plan: &mut Plan,
+) {
+    // Pods that are not ready go first, and a rollout counts on that.
+    cache.stamp(&stamps::readiness(&set.metadata.uid));
     let ranked = in_deletion_order(active);
-    let (victims, survivors) = ranked.split_at(surplus.min(REPLICA_BATCH_MAX));
+    let victims = &ranked[..surplus.min(REPLICA_BATCH_MAX)];
 
-    // If a survivor has failed or been deleted meanwhile, the surplus is smaller than the cache says.
-    let mut txn = if active.len() < REPLICA_BATCH_MAX { pods::guard_remaining(survivors) } else { Txn::new() };
+    let set_bytes = set.to_stored().len();
+    let mut txn = Txn::new();
     let mut deleted = Vec::new();
     for pod in victims {
         let Ok(Some(deletion)) = change::delete(pod, &Deletion::default(), now.time) else { continue };
-        if !has_room(&txn, &deletion, set) {
+        if !has_room(&txn, &deletion, set_bytes) {
             break;
         }
         txn = txn.and(deletion);

@@ -1,7 +1,7 @@
 //! ReplicaSets that cannot create their pods, the names of pods, and deletions from a stale cache.
 
 use super::*;
-use crate::controllers::{daemon_set, deployment, stateful_set};
+use crate::controllers::{deployment, reconciler::Reconciler};
 use mechi_model::cache::ReflectorCache as _;
 use mechi_model::keys::{self, prefix_end};
 use mechi_model::kv::memory::Memory;
@@ -37,6 +37,12 @@ impl Rig {
 
     fn put(&mut self, key: &str, value: &Value) {
         self.write(&Txn::new().put(format!("{}{key}", keys::ROOT), value.to_string()));
+    }
+
+    fn change(&mut self, pod: &Stored<Pod>, change: fn(&mut Pod)) {
+        let mut changed = pod.to_object();
+        change(&mut changed);
+        self.write(&writes::put(Some(pod), Some(&changed)));
     }
 
     /// Reconciles until there is nothing to write. Returns the events' reasons.
@@ -189,9 +195,8 @@ fn deletes_despite(
             continue;
         };
         if let Some(change) = change {
-            let mut kept = rig.cache.all::<Pod>().find(|pod| pod.metadata.name != victim).expect("two").to_object();
-            change(&mut kept);
-            rig.write(&Txn::new().put(kept.key().to_string(), kept.to_stored()));
+            let kept = rig.cache.all::<Pod>().find(|pod| pod.metadata.name != victim).expect("two").clone();
+            rig.change(&kept, change);
         }
         plan.txns.iter().for_each(|txn| rig.write(txn));
         return !rig.cache.get::<Pod>("a", victim).is_some_and(|pod| pod.is_active());
@@ -216,11 +221,37 @@ fn a_scale_down_is_refused_if_a_remaining_pod_was_lost() {
 }
 
 #[test]
+fn a_large_scale_down_is_refused_for_the_loss_of_any_pod_but_not_for_a_bind() {
+    let bind: fn(&mut Pod) = |pod| pod.spec.node_name = "n0".to_owned();
+    let fail: fn(&mut Pod) = |pod| pod.status.phase = "Failed".to_owned();
+
+    for change in [bind, fail] {
+        let (mut rig, key) = (Rig::new(), ObjectKey::new(Kind::ReplicaSet, "a", "web"));
+        let mut set = workload("web", 0);
+        set["metadata"]["uid"] = json!("owner");
+        for replicas in [500, 499] {
+            rig.settle(&key, reconcile);
+            set["spec"]["replicas"] = json!(replicas);
+            rig.put("replicasets/a/web", &set);
+        }
+
+        let txn = reconcile(&rig.cache, &key, rig.now).txns.remove(0);
+        let is_kept = |pod: &&Stored<Pod>| txn.write_of(pod.key().to_string().as_bytes()).is_none();
+        let kept = rig.cache.all::<Pod>().filter(is_kept).last().expect("499 are kept").clone();
+        rig.change(&kept, change);
+        rig.write(&txn);
+        assert_eq!(rig.cache.all::<Pod>().filter(|pod| pod.is_active()).count(), 499);
+    }
+}
+
+#[test]
 fn a_stateful_sets_update_is_refused_if_a_remaining_pod_was_lost() {
-    assert_keeps_the_last_ready_pod(STATEFUL_SETS, stateful_set::reconcile);
+    assert_keeps_the_last_ready_pod(STATEFUL_SETS, |cache, key, now| {
+        Reconciler::StatefulSet.reconcile(cache, key, now, 0)
+    });
 }
 
 #[test]
 fn a_daemon_sets_update_is_refused_if_a_remaining_pod_was_lost() {
-    assert_keeps_the_last_ready_pod(DAEMON_SETS, daemon_set::reconcile);
+    assert_keeps_the_last_ready_pod(DAEMON_SETS, |cache, key, now| Reconciler::DaemonSet.reconcile(cache, key, now, 0));
 }

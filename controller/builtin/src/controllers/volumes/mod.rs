@@ -1,9 +1,6 @@
 //! The volume controller: binds claims to volumes, releases the volumes of deleted claims, and creates the claims of
 //! ephemeral volumes. It also provisions volumes for simulated nodes.
 //!
-//! It **watches** claims, volumes, storage classes, the labels of nodes, and pods with ephemeral volumes. It **writes**
-//! claims, volumes, and the storage class of simulated nodes.
-//!
 //! # Stale caches and crashes
 //!
 //! One transaction binds both a claim and its volume, and compares both versions. So no volume gets two claims, and no
@@ -17,7 +14,6 @@ pub(super) use simulated::class_key as simulated_class_key;
 use super::step::Step;
 use super::{Now, Plan};
 use mechi_model::cache::{Cache, View};
-use mechi_model::client::change::alive;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
@@ -36,9 +32,9 @@ const REQUESTED_SIZE: &str = "spec.resources.requests.storage";
 const CAPACITY: &str = "spec.capacity.storage";
 
 /// Reconciles a claim, a volume, a pod with ephemeral volumes, or the storage class of simulated nodes.
-pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
+pub(super) fn decide(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     match key.resource() {
-        CLAIMS => Step::guarding(cache, key, now, claim::reconcile),
+        CLAIMS => Step::run(cache, key, now, claim::reconcile),
         VOLUMES => Plan::writing(reconcile_volume(cache, key, now)),
         "pods" => Plan::writing(create_ephemeral_claim(cache, key, now)),
         _ => Plan::writing(simulated::create_class(cache, now)),
@@ -117,13 +113,13 @@ fn create_ephemeral_claim(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Tx
 
     for volume in ephemeral_volumes(pod) {
         let name = ephemeral_claim_name(pod, volume);
-        if cache.any(&ObjectKey::of_resource(CLAIMS, &pod.metadata.namespace, &name)).is_some() {
+        if cache.lifecycle(&ObjectKey::of_resource(CLAIMS, &pod.metadata.namespace, &name)).is_some() {
             continue;
         }
 
         let claim = ephemeral_claim(pod, volume.at("ephemeral.volumeClaimTemplate"), &name);
         if let Ok(creation) = writes::create(cache, CLAIMS, claim, &pod.metadata.uid, now) {
-            return Some(creation.guard(alive(pod)));
+            return Some(creation);
         }
     }
     None

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The lease of simulated replicas.
-pub(super) const LEASE_MS: u64 = 3_000;
+pub const LEASE_MS: u64 = 3_000;
 
 /// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,11 +16,14 @@ pub(super) enum Call {
     Effect,
 }
 
-/// A replica, a kind of request, and the number of the request.
-pub(super) type Site = (usize, Call, u64);
+/// A request: its replica, its kind, and its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Site(usize, Call, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
+    /// The store says that it has not executed the request.
+    Unavailable,
     /// The request never arrives.
     LostRequest,
     /// The request is executed, and the replica gets an error.
@@ -29,6 +32,8 @@ pub(super) enum Fault {
     Late(u64),
     /// The request, or the watch's next events, take so long.
     Slow(u64),
+    /// The watch delivers nothing for so long, which is over a minute.
+    Frozen(u64),
     /// The replica dies right after the request was executed.
     Crash,
     /// The replica stands still for so long before the request leaves.
@@ -51,7 +56,8 @@ pub(super) struct Faults {
 }
 
 impl Faults {
-    pub(super) fn new(seed: u64, allowed: Option<BTreeSet<Site>>) -> Self {
+    pub(super) fn new(seed: u64, allowed: Option<&[Site]>) -> Self {
+        let allowed = allowed.map(|sites| sites.iter().copied().collect());
         let rarity = [3, 5, 10, 25][(mix(seed) % 4) as usize];
         Self { seed, rarity, counts: BTreeMap::new(), allowed, injected: Vec::new(), is_on: true }
     }
@@ -60,7 +66,7 @@ impl Faults {
     pub(super) fn draw(&mut self, replica: usize, call: Call) -> Option<Fault> {
         let count = self.counts.entry((replica, call)).or_default();
         *count += 1;
-        let site = (replica, call, *count);
+        let site = Site(replica, call, *count);
 
         let mut random =
             Random([replica as u64, call as u64, *count].into_iter().fold(self.seed, |a, b| mix(mix(a) ^ b)));
@@ -70,9 +76,16 @@ impl Faults {
         }
         self.injected.push(site);
 
+        // In a quarter of the seeds, the first replica's cache now and then falls far behind.
+        let may_freeze = call == Call::Watch && replica == 0 && mix(self.seed) >> 62 == 0;
+        if may_freeze && random.below(8) == 0 {
+            return Some(Fault::Frozen(60_000 + random.below(120_000)));
+        }
+
         let ms = random.time_ms();
         let faults: &[Fault] = match call {
             Call::Txn => &[
+                Fault::Unavailable,
                 Fault::LostRequest,
                 Fault::LostResponse,
                 Fault::LostResponse,
@@ -91,22 +104,29 @@ impl Faults {
 }
 
 /// SplitMix64. A library's generator might change, and a seed would then no longer repeat its run.
-pub(super) struct Random(pub(super) u64);
+#[derive(Clone, Debug)]
+pub struct Random(u64);
 
 impl Random {
-    pub(super) fn below(&mut self, end: u64) -> u64 {
+    /// The numbers of a seed.
+    pub fn new(seed: u64) -> Self {
+        Self(mix(!seed))
+    }
+
+    /// A number below `end`.
+    pub fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(1);
         mix(self.0) % end
     }
 
     /// Up to four seconds, with each order of magnitude as likely as the others.
-    pub(super) fn time_ms(&mut self) -> u64 {
+    pub fn time_ms(&mut self) -> u64 {
         let end = 2 << self.below(12);
         self.below(end)
     }
 }
 
-pub(super) fn mix(number: u64) -> u64 {
+fn mix(number: u64) -> u64 {
     let mut bits = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,20 +1,18 @@
 //! The role `scheduler`: binds pending pods to nodes.
 //!
-//! All decisions are made by the scheduler of `mechi_builtin`, here called the *engine*. This role passes the
-//! replica's calls on to it, and adds the metrics and the events.
+//! All decisions are made by [`super::Scheduler`], here called the *engine*. This role passes the replica's calls on to
+//! it, and adds the metrics and the events.
 
-use crate::events::Events;
-use crate::limits::MEASURE_MS;
-use crate::metrics::Metrics;
-use crate::replica::Component;
-use mechi_builtin::audit::queues;
-use mechi_builtin::controllers::Now;
-use mechi_builtin::scheduler::cache::{CacheEvent, SchedulerCache};
-use mechi_builtin::scheduler::{COMPONENT, Scheduler as Engine};
+use super::cache::{CacheEvent, SchedulerCache};
+use super::{COMPONENT, Scheduler as Engine};
+use crate::audit::queues;
+use crate::controllers::{EventSink, Now};
 use mechi_model::client::defaults::SCHEDULER;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision};
 use mechi_runtime::host::Moment;
+use mechi_runtime::limits::MEASURE_MS;
+use mechi_runtime::metrics::Metrics;
 use mechi_runtime::role::{Next, Role, TxnRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +29,7 @@ pub struct Scheduler {
     should_audit_queues: bool,
     /// When the queues were last checked.
     audited_ms: Option<u64>,
-    events: Events,
+    report: EventSink,
     metrics: Arc<Metrics>,
 }
 
@@ -45,21 +43,21 @@ struct PendingPod {
 
 impl Scheduler {
     /// Starts with empty queues.
-    pub fn new(metrics: Arc<Metrics>) -> Self {
+    pub fn new(report: EventSink, metrics: Arc<Metrics>) -> Self {
         Self {
             engine: Engine::default(),
             token: None,
             pending: BTreeMap::new(),
             should_audit_queues: false,
             audited_ms: None,
-            events: Events::default(),
+            report,
             metrics,
         }
     }
 
-    /// Reports the scheduler's events to `events`. Without this call they are dropped.
-    pub fn reporting(self, events: Events) -> Self {
-        Self { events, ..self }
+    /// The scheduler that decides.
+    pub fn engine(&self) -> &Engine {
+        &self.engine
     }
 
     /// Sets whether the role checks the engine's queues, at most once in `MEASURE_MS`.
@@ -113,10 +111,6 @@ impl Scheduler {
     }
 }
 
-impl Component for Scheduler {
-    const NAME: &'static str = COMPONENT;
-}
-
 impl Role for Scheduler {
     type Cache = SchedulerCache;
 
@@ -124,7 +118,7 @@ impl Role for Scheduler {
         SchedulerCache::default()
     }
 
-    fn election(cache: &SchedulerCache) -> Option<&KeyValue> {
+    fn election<'a>(cache: &'a SchedulerCache, _: &str) -> Option<&'a KeyValue> {
         cache.election(COMPONENT)
     }
 
@@ -149,7 +143,7 @@ impl Role for Scheduler {
         let token = self.token?;
         let started = Instant::now();
         let request = self.engine.plan(cache, token, now);
-        self.events.report(SCHEDULER, self.engine.take_events());
+        (self.report)(SCHEDULER, self.engine.take_events());
 
         if request.is_some() {
             let seconds = started.elapsed().as_secs_f64();
