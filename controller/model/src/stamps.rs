@@ -8,8 +8,8 @@
 //! | [`members`] | a pod joins or leaves the active pods, or gets other labels; another dependent changes |
 //! | [`readiness`] | an active pod becomes ready or not ready |
 //!
-//! Other changes of a pod, such as its bind, touch neither, and so refuse nothing. A workload's stamps are removed after
-//! the workload. Its controller guards the workload too, so a stamp that is absent again cannot mislead it.
+//! Other changes of a pod, such as its bind, touch neither, and so refuse nothing. A workload's stamps are removed
+//! after the workload. Its controller guards the workload too, so a stamp that is absent again cannot mislead it.
 
 use crate::digest::fnv;
 use crate::json::Json;

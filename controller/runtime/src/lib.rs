@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `limits`, `keys` | every bound, and prefixes of keys |
 //! | `kv`, `host` | the interfaces of the store and of the machine, which a simulation replaces |
-//! | `reflector`, `queue`, `work`, `elect` | what fills a cache, the work queue, recorded reads, and leader election; none does I/O |
+//! | `reflector`, `queue`, `work`, `elect` | caches, queues, recorded reads and elections; none does I/O |
 //! | `metrics`, `http` | Prometheus' metrics |
 //! | `watcher`, `role`, `replica` | the loop: it follows the store, and lets a role act while it leads |
 //! | `simulation` | runs that loop on simulated time, under faults |

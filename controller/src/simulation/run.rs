@@ -103,11 +103,12 @@ impl Simulation {
     /// fails. The run fails if that takes an hour or 5,000 revisions. Every scenario ends with this.
     pub fn settle(&mut self) {
         let (begun_ms, first_revision) = (self.now_ms(), self.store.snapshot.at());
+        let mut busy_ms = begun_ms;
         self.cluster.set_faults(false);
 
         loop {
             let CheckedStore { written_ms, failed_ms, .. } = self.store;
-            let active_ms = written_ms.max(failed_ms).max(begun_ms);
+            let active_ms = written_ms.max(failed_ms).max(busy_ms);
             if self.store.snapshot.at() > first_revision + SETTLE_REVISIONS_MAX || active_ms > begun_ms + SETTLE_MS_MAX
             {
                 let failure = self.store.troubles.lock().expect("nothing panics with the lock").last_failure.clone();
@@ -117,10 +118,12 @@ impl Simulation {
                 }
             }
 
-            // An effect that hangs fails at its time limit.
-            let is_busy = self.cluster.is_busy();
-            let end_ms = if is_busy { self.now_ms() } else { active_ms } + REST_MS;
-            if !self.cluster.advance(&mut self.store, end_ms) && !is_busy {
+            // The last faults may still be at work. An effect that hangs fails at its time limit.
+            let was_busy = self.cluster.is_busy();
+            let has_more = self.cluster.advance(&mut self.store, active_ms + REST_MS);
+            if was_busy {
+                busy_ms = self.now_ms();
+            } else if !has_more {
                 break;
             }
         }

@@ -9,6 +9,12 @@ fn own_types_stay_safe_and_converge() {
     simulate(mechi_harness::size::seeds(300, 20_000), shop::scenario);
 }
 
+/// In this seed a cache thaws after the longest backoff, and has to list again.
+#[test]
+fn rest_begins_only_after_the_last_fault() {
+    assert_eq!(find_failure(307..308, shop::scenario), None);
+}
+
 #[test]
 fn without_stamps_the_simulation_finds_wrong_writes() {
     let failure = find_failure(0..300, |simulation| {

@@ -1,6 +1,7 @@
 //! The CronJob controller: creates a Job at each time of a schedule, and trims the history of finished Jobs.
 //!
-//! It writes Jobs and the CronJob's status, and requeues a CronJob for its next scheduled time. If several scheduled times have passed since the last Job, only the latest gets one.
+//! It writes Jobs and the CronJob's status, and requeues a CronJob for its next scheduled time. If several scheduled
+//! times have passed since the last Job, only the latest gets one.
 //!
 //! # Stale caches and crashes
 //!

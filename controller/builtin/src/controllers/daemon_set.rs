@@ -1,13 +1,13 @@
 //! The DaemonSet controller: keeps one pod on each node that its template fits.
 //!
-//! It writes pods, revisions and the set's status. It binds no pod itself: an affinity pins each pod to its node, and the
-//! scheduler binds it.
+//! It writes pods, revisions and the set's status. It binds no pod itself: an affinity pins each pod to its node, and
+//! the scheduler binds it.
 //!
 //! # Stale caches and crashes
 //!
-//! Reading the pods guards their stamp, so two controllers cannot both create a pod for one node. The list of nodes only
-//! advises: if the cache is stale and a pod is made for a node that is gone or no longer fits, the scheduler does not
-//! bind it, and a later step deletes it.
+//! Reading the pods guards their stamp, so two controllers cannot both create a pod for one node. The list of nodes
+//! only advises: if the cache is stale and a pod is made for a node that is gone or no longer fits, the scheduler does
+//! not bind it, and a later step deletes it.
 
 use super::fields;
 use super::pods::{count_or_percentage, label, replaceable_from};

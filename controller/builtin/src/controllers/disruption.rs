@@ -1,8 +1,7 @@
 //! The disruption controller: computes how many pods of a PodDisruptionBudget may be evicted.
 //!
-//! It writes only a budget's status. The
-//! API server decides each eviction by that status: it lowers `disruptionsAllowed`, and lists the pod in
-//! `disruptedPods`.
+//! It writes only a budget's status. The API server decides each eviction by that status: it lowers
+//! `disruptionsAllowed`, and lists the pod in `disruptedPods`.
 //!
 //! # Stale caches and crashes
 //!

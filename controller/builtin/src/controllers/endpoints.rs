@@ -6,9 +6,9 @@
 //! # Stale caches and crashes
 //!
 //! Each reconcile computes all objects anew, and writes those that differ. Their names follow from the Service and its
-//! ports, so two controllers create the same ones, and the store refuses the duplicates. Pods, nodes and slices only advise: a
-//! list from a stale cache is corrected when their change arrives. Surplus slices are deleted last, so no endpoint is
-//! missing if the writes take several steps.
+//! ports, so two controllers create the same ones, and the store refuses the duplicates. Pods, nodes and slices only
+//! advise: a list from a stale cache is corrected when their change arrives. Surplus slices are deleted last, so no
+//! endpoint is missing if the writes take several steps.
 
 use super::fields::{self, OWNERS};
 use super::step::Step;

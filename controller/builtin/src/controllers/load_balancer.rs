@@ -1,8 +1,5 @@
 //! The load balancer controller: gives each Service of type LoadBalancer an address, so that clients stop waiting for
 //! one. There is no device to configure, so the address is the Service's cluster IP.
-//!
-//! It writes their status. The write is computed from the Service alone and guards its
-//! version, so neither a stale cache nor a crash can do harm.
 
 use super::step::Step;
 use super::{Now, Plan};

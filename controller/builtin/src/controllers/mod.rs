@@ -8,10 +8,10 @@
 //! needs no special handling.
 //!
 //! The cache may be stale, and a former leader may still be writing. So the cache records what a controller reads
-//! (`mechi_model::cache`, `reads.rs`), and [`Reconciler`](reconciler::Reconciler) adds that record to the transaction as
-//! its guards. If something has changed, the store refuses the transaction, and the controller plans again from a newer
-//! cache. The [`Dispatcher`](dispatch::Dispatcher) uses the same record to queue a key again. So a controller names
-//! neither guards nor triggers; its module says which of its reads only advise.
+//! (`mechi_model::cache`, `reads.rs`), and [`Reconciler`](reconciler::Reconciler) adds that record to the transaction
+//! as its guards. If something has changed, the store refuses the transaction, and the controller plans again from a
+//! newer cache. The [`Dispatcher`](dispatch::Dispatcher) uses the same record to queue a key again. So a controller
+//! names neither guards nor triggers; its module says which of its reads only advise.
 //!
 //! Start reading at [`replica_set`], which shows the whole pattern.
 

@@ -1,7 +1,7 @@
 //! The namespace controller: gives an active namespace its default ServiceAccount, and empties a terminating one.
 //!
-//! It writes the ServiceAccount, deletes the contents of a
-//! terminating namespace, and finally removes the namespace's finalizer.
+//! It writes the ServiceAccount, deletes the contents of a terminating namespace, and finally removes the namespace's
+//! finalizer.
 //!
 //! # Stale caches and crashes
 //!

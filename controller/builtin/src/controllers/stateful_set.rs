@@ -12,8 +12,8 @@
 //!
 //! A pod's name is its identity, and the store holds only one pod of a name. The controller never deletes a pod by
 //! force, so a successor is created only once the node has stopped the old pod, or a user has deleted it by force. A
-//! claim is created no later than its pod, so a crash never leaves a pod without its claims. Existing claims only advise,
-//! since a large set has more than a transaction can guard.
+//! claim is created no later than its pod, so a crash never leaves a pod without its claims. Existing claims only
+//! advise, since a large set has more than a transaction can guard.
 
 use super::fields::{self, OWNERS};
 use super::pods::{count_or_percentage, label, replaceable_from};

@@ -251,8 +251,8 @@ impl Step<'_> {
         is_deleted
     }
 
-    /// Reads the readiness of the owner's pods, if the step writes any: a rolling update may delete a pod only while the
-    /// others are ready.
+    /// Reads the readiness of the owner's pods, if the step writes any: a rolling update may delete a pod only while
+    /// the others are ready.
     pub(super) fn rely_on_readiness(&self) {
         if self.has_writes() {
             self.cache.stamp(&stamps::readiness(&self.owner.meta.uid));

@@ -8,8 +8,8 @@
 //! # Stale caches and crashes
 //!
 //! Each step changes the ReplicaSets and the Deployment in one transaction, and any write of one of its ReplicaSets
-//! touches its [stamp](mechi_model::stamps). So no reader sees half a step, and if two controllers plan the same step, only
-//! one can commit it. The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
+//! touches its [stamp](mechi_model::stamps). So no reader sees half a step, and if two controllers plan the same step,
+//! only one can commit it. The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
 
 mod annotations;
 mod replica_sets;

@@ -1,8 +1,8 @@
 //! The Job controller: runs pods until enough have succeeded, or too many have failed.
 //!
-//! It writes pods and the Job's status, and deletes
-//! a finished Job after its `ttlSecondsAfterFinished`. A Job ends in two stages, as in Kubernetes. A first condition
-//! announces the outcome, and the final one follows when all pods have stopped:
+//! It writes pods and the Job's status, and deletes a finished Job after its `ttlSecondsAfterFinished`. A Job ends in
+//! two stages, as in Kubernetes. A first condition announces the outcome, and the final one follows when all pods have
+//! stopped:
 //!
 //! ```text
 //! running ─▶ SuccessCriteriaMet ─▶ Complete

@@ -2,9 +2,8 @@
 //! many nodes at once. Each zone has a *brake*: a stored record that spaces out evictions, and stops them when too many
 //! nodes are lost.
 //!
-//! It writes the
-//! conditions and taints of nodes, the brakes, and the pods that it marks as not ready or evicts. Each of these steps
-//! is one transaction, computed from the result of the step before:
+//! It writes the conditions and taints of nodes, the brakes, and the pods that it marks as not ready or evicts. Each of
+//! these steps is one transaction, computed from the result of the step before:
 //!
 //! ```text
 //! heartbeat gone ─▶ Ready=Unknown, taint NoSchedule ─▶ zone's brake updated ─▶ taint NoExecute, one node at a time

@@ -9,8 +9,8 @@
 //! # Stale caches and crashes
 //!
 //! Reading its pods guards their [stamp](mechi_model::stamps). A stale cache that lacks a pod, or still counts one, has
-//! an old stamp, so the store refuses its plan. Two controllers therefore cannot create or delete one pod too many. Pods
-//! and status change in one transaction, so a crash leaves nothing half done.
+//! an old stamp, so the store refuses its plan. Two controllers therefore cannot create or delete one pod too many.
+//! Pods and status change in one transaction, so a crash leaves nothing half done.
 
 use super::{Now, Plan, has_room, pods};
 use crate::limits::CREATE_RETRY_MS;
