@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 tests/oracles.sh
 source tests/env.sh
-oracles=$(realpath --relative-base=. "$MECHI_ORACLES")
+oracles=$(realpath --no-symlinks --relative-base=. "$MECHI_ORACLES")
 
 release=9e4e45b3
 if [ ! -d target/baseline ]; then

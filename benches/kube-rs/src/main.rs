@@ -16,8 +16,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Reconciles at a time. Each has a connection of its own, and more of them are no faster.
-const CONCURRENCY: u16 = 64;
+/// Reconciles at a time. Each takes a connection, so without a limit there would be one for each widget.
+const CONCURRENCY: u16 = 256;
 
 /// Time for kube-apiserver to start, and to read all widgets.
 const START_MAX: Duration = Duration::from_secs(300);
@@ -39,10 +39,7 @@ async fn reconcile(widget: Arc<Widget>, widgets: Arc<Api<Widget>>) -> kube::Resu
 
     let status = Some(Status { observed: widget.spec.serial });
     if widget.status != status {
-        if std::env::var_os("PATCH").is_some() {
-            widgets.patch_status(&widget.name_any(), &Default::default(), &Patch::Merge(json!({"status": status}))).await?;
-            return Ok(Action::await_change());
-        }
+        // A patch would take kube-apiserver more CPU time.
         let changed = Widget { status, ..Widget::clone(&widget) };
         widgets.replace_status(&widget.name_any(), &Default::default(), &changed).await?;
     }
@@ -63,9 +60,8 @@ async fn control(widgets: Api<Widget>) {
         eprintln!("a reconcile has failed: {error}");
         Action::requeue(Duration::from_millis(5))
     };
-    let concurrency = std::env::var("CONCURRENCY").map_or(CONCURRENCY, |n| n.parse().unwrap());
     Controller::new(widgets.clone(), watcher::Config::default())
-        .with_config(Config::default().concurrency(concurrency))
+        .with_config(Config::default().concurrency(CONCURRENCY))
         .run(reconcile, retry, Arc::new(widgets))
         .for_each(|_| async {})
         .await;
