@@ -5,8 +5,8 @@
 //! placement if either has changed, so no worker is overbooked. The list is read without statuses, so a job's heartbeat
 //! refuses nothing.
 //!
-//! A job that fits nowhere is tried again only on the workers that have changed since. Jobs with equal specs that follow
-//! each other in a batch share one look at the workers.
+//! A job that fits nowhere is tried again only on the workers that have changed since. Jobs with equal specs that
+//! follow each other in a batch share one look at the workers.
 
 use crate::controller::{Controller, creates};
 use crate::error::Result;

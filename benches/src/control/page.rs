@@ -94,7 +94,8 @@ pub fn page(results: &Results, scale: &Scale, others: &[String]) -> String {
     let (least, most) = (loads().fold(f64::INFINITY, f64::min), loads().fold(0.0, f64::max));
     let others: String = others.iter().map(|other| format!("- {other}\n")).collect();
     let text = format!(
-        "# Controllers and the control plane\n\n```sh\n{}\n```\n\n{}; {}; commit {}\n\n- etcd: {}\n- Mechi: {}\n{others}\
+        "# Controllers and the control plane\n\n```sh\n{}\n```\n\n{}; {}; commit {}\n\n\
+         - etcd: {}\n- Mechi: {}\n{others}\
          - load average before a run: {least:.1} to {most:.1}\n\n{LEGEND}{}{}",
         results.command,
         results.date,
