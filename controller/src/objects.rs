@@ -4,7 +4,7 @@
 //! rules, guards and stamps as a controller's write.
 
 use crate::error::Error;
-use crate::kv::{self, Etcd, KeyValue, Kv, Outcome, Pages, Revision, Watch as _, WatchEvent};
+use crate::kv::{self, Etcd, KeyValue, Kv, Outcome, Pages, Range, Revision, Watch as _, WatchEvent};
 use crate::layout::{self, STAMP};
 use crate::limits::CONFLICTS_MAX;
 use crate::object::{Object, Resource};
@@ -12,9 +12,11 @@ use crate::snapshot::{Entry, Snapshot, is_id};
 use crate::step::Step;
 use mechi_client::Client;
 use mechi_runtime::host::Moment;
+use mechi_runtime::limits::{QUIET_MAX, READ_MAX};
 use std::collections::VecDeque;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// The objects below a prefix. Every read is linearizable.
 #[derive(Clone)]
@@ -50,12 +52,13 @@ impl<K: Kv> Objects<K> {
 
     /// Follows a kind. The watch first reports each existing object.
     pub async fn watch<T: Resource>(&self) -> Result<Watch<T, K>, Error> {
-        let (items, revision) = self.items::<T>().await?;
+        let (items, position) = self.items::<T>().await?;
         let (key, end) = layout::range(&format!("{}{}/", self.prefix, T::KIND));
-        let watch = self.store.watch(key, end, revision + 1).await?;
+        let watch = self.store.watch(key, end, position.revision + 1).await?;
 
         let pending = items.into_iter().map(WatchEvent::Put).collect();
-        Ok(Watch { watch, prefix: self.prefix.clone(), pending, kind: PhantomData })
+        let Self { store, prefix } = self.clone();
+        Ok(Watch { watch, store, prefix, position, probe_at: Instant::now() + QUIET_MAX, pending, kind: PhantomData })
     }
 
     /// Creates an object. It fails if the name is in use, or if the owner is missing or being deleted.
@@ -84,17 +87,17 @@ impl<K: Kv> Objects<K> {
         Ok(item.filter(|_| is_id(path) || path.starts_with(STAMP)))
     }
 
-    async fn items<T: Resource>(&self) -> Result<(Vec<KeyValue>, Revision), Error> {
+    async fn items<T: Resource>(&self) -> Result<(Vec<KeyValue>, Position), Error> {
         layout::check_prefix(&self.prefix)?;
         let mut pages = Pages::new(&self.store, &format!("{}{}/", self.prefix, T::KIND));
 
         let mut items = Vec::new();
-        let mut revision = None;
+        let mut position = None;
         while let Some(page) = pages.next().await? {
-            revision.get_or_insert(page.revision);
+            position.get_or_insert(Position { cluster_id: page.cluster_id, revision: page.revision });
             items.extend(page.items.into_iter().filter(|item| id_of(&self.prefix, &item.key).is_some()));
         }
-        Ok((items, revision.expect("a list has a first page")))
+        Ok((items, position.expect("a list has a first page")))
     }
 
     /// Runs a step on these paths, of which the first is the written object's, until it is committed.
@@ -144,11 +147,21 @@ pub enum Event<T: Resource> {
     Removed(String),
 }
 
-/// Reports each change of the objects of a kind, in order. It does not notice a store that was replaced by an empty
-/// one.
+/// A revision of one cluster.
+struct Position {
+    cluster_id: u64,
+    revision: Revision,
+}
+
+/// Reports each change of the objects of a kind, in order.
 pub struct Watch<T, K: Kv = Etcd> {
     watch: K::Watch,
+    store: K,
     prefix: String,
+    /// All changes up to here have been received.
+    position: Position,
+    /// When to check the store, if nothing is received until then.
+    probe_at: Instant,
     /// The rest of the list, or of the last batch.
     pending: VecDeque<WatchEvent>,
     kind: PhantomData<fn() -> T>,
@@ -159,11 +172,12 @@ impl<T: Resource, K: Kv> Watch<T, K> {
     ///
     /// # Errors
     ///
-    /// After [`Error::Unreadable`] the watch goes on. After [`Error::Store`], begin a new one.
+    /// After [`Error::Unreadable`] the watch goes on. After [`Error::Store`], begin a new one. That also ends a watch
+    /// that has been silent for ten seconds, if the store has another id or a lower revision than before.
     pub async fn next(&mut self) -> Result<Event<T>, Error> {
         loop {
             let Some(event) = self.pending.pop_front() else {
-                self.pending = self.watch.next().await?.events.into();
+                self.receive().await?;
                 continue;
             };
             let Some(id) = id_of(&self.prefix, event.key()) else { continue };
@@ -173,5 +187,26 @@ impl<T: Resource, K: Kv> Watch<T, K> {
                 WatchEvent::Delete { .. } => Ok(Event::Removed(layout::split(id).1.to_owned())),
             };
         }
+    }
+
+    /// Waits for the next batch. After a long silence it checks the store instead, since a watch on a replaced store
+    /// waits for a future revision and does not fail.
+    async fn receive(&mut self) -> Result<(), kv::Error> {
+        if let Ok(batch) = timeout_at(self.probe_at, self.watch.next()).await {
+            let batch = batch?;
+            self.position.revision = batch.through;
+            self.pending = batch.events.into();
+        } else {
+            let (key, end) = layout::range(&self.prefix);
+            let probe = timeout(READ_MAX, self.store.range(Range { key, end, limit: 1, revision: 0 })).await;
+            if let Ok(Ok(page)) = probe
+                && (page.cluster_id != self.position.cluster_id || page.revision < self.position.revision)
+            {
+                return Err(kv::Error::Unavailable("the store was replaced".to_owned()));
+            }
+        }
+
+        self.probe_at = Instant::now() + QUIET_MAX;
+        Ok(())
     }
 }

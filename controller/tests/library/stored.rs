@@ -187,3 +187,31 @@ async fn a_replica_goes_on_in_a_replaced_cluster() -> Result {
     until_jobs(&objects, 2).await;
     Ok(())
 }
+
+#[tokio::test]
+async fn a_watch_fails_in_a_replaced_cluster_and_outlasts_a_quiet_one() -> Result {
+    let [(rewound, in_rewound), (other, in_other), (_, in_quiet)] = [store(), store(), store()];
+    let web = Object::new("web", Pool { size: 1 });
+    let mut quiet_watch = in_quiet.watch::<Pool>().await?;
+    let mut other_watch = in_other.watch::<Pool>().await?;
+    let mut rewound_watch = in_rewound.watch::<Pool>().await?;
+    in_rewound.create(&web).await?;
+    rewound_watch.next().await?;
+
+    // One has the same id and a lower revision, and one another id and the same revision.
+    rewound.with(|memory| *memory = mechi_controller::kv::memory::Memory::new(1));
+    other.with(|memory| *memory = mechi_controller::kv::memory::Memory::new(2));
+    let both = async { tokio::join!(rewound_watch.next(), other_watch.next()) };
+    let ends = tokio::select! {
+        biased;
+        _ = quiet_watch.next() => panic!("the quiet watch has ended"),
+        ends = tokio::time::timeout(Duration::from_secs(60), both) => ends?,
+    };
+    for end in <[_; 2]>::from(ends) {
+        assert!(matches!(end, Err(Error::Store(error)) if error.to_string().contains("replaced")));
+    }
+
+    in_quiet.create(&web).await?;
+    assert!(matches!(quiet_watch.next().await?, Event::Put(pool) if pool == web));
+    Ok(())
+}
