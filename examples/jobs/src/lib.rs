@@ -19,7 +19,7 @@ pub struct Batch {
 }
 
 /// How many jobs of a batch have ended.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     /// With the exit code 0.
     pub succeeded: usize,
@@ -28,7 +28,7 @@ pub struct Tally {
 }
 
 /// A process to run. Its status says whether it has succeeded, once it has ended.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The CPUs that it needs.
     pub cpus: u32,
