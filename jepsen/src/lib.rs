@@ -9,8 +9,8 @@
 //! | the faults | [`nemesis`] |
 //! | the verdict | [`judge`] reads the [`run_files`], among them the [`merged_log`], and runs the checkers |
 //!
-//! [`matrix`] runs many cells, and [`report`] shows them on one page. [`control`] tests the control plane in the same
-//! way.
+//! [`matrix`] runs many cells, and [`report`] shows them on one page. [`control`] and [`jobs`] test two control
+//! planes, with the faults and the recorder of [`plane`].
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -28,4 +28,6 @@ pub mod judge;
 pub mod cell;
 pub mod report;
 pub mod matrix;
+pub mod plane;
 pub mod control;
+pub mod jobs;

@@ -74,3 +74,21 @@ pub const SECONDS_PER_EFFECT_MAX: u64 = 15;
 
 /// For a verdict, the store must have created this many revisions per second, on average.
 pub const REVISIONS_PER_SECOND_MIN: u64 = 5;
+
+/// In a run of the example `jobs`, users create no batch while there are this many.
+pub const BATCHES_MAX: usize = 5;
+
+/// Jobs of a batch. They are more than one transaction creates.
+pub const BATCH_JOBS_MAX: usize = 80;
+
+/// Jobs by which a batch grows at once. Most batches also begin with no more.
+pub const BATCH_GROWTH_MAX: u64 = 10;
+
+/// CPUs of a job.
+pub const JOB_CPUS_MAX: u64 = 2;
+
+/// For a verdict, this many jobs must have finished per second of faults, on average.
+pub const JOBS_PER_SECOND_MIN: u64 = 1;
+
+/// For a verdict on a long run of `jobs`, each kind of event must have happened once per this many seconds, on average.
+pub const SECONDS_PER_RARE_EVENT_MAX: u64 = 60;

@@ -7,15 +7,16 @@ use mechi_checker::verdict::Results;
 use mechi_harness::arguments;
 use mechi_jepsen::cell::{self, CellOptions};
 use mechi_jepsen::cluster::Program;
-use mechi_jepsen::control::{self, ControlOptions, Outcome};
+use mechi_jepsen::control::{self, ControlOptions};
 use mechi_jepsen::limits::{
     CONTROL_MINUTES_MAX, CONTROL_NODES_MAX, CONTROL_NODES_MIN, CONTROL_USERS_MAX, MEMBERS_MAX, PAUSE_MS_MAX,
     SECONDS_MAX,
 };
 use mechi_jepsen::matrix::{self, Cell, MatrixOptions};
 use mechi_jepsen::nemesis::Nemesis;
+use mechi_jepsen::plane::{self, Outcome, PlaneOptions};
 use mechi_jepsen::workload::{PAUSE_MS, Workload};
-use mechi_jepsen::{judge, report, run_files};
+use mechi_jepsen::{jobs, judge, report, run_files};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -34,6 +35,7 @@ Examples:
   jepsen matrix --cells txn/all,watch/kill
   jepsen control --minutes 10
   jepsen control --etcd /usr/bin/etcd --seed 7
+  jepsen jobs --minutes 10
   jepsen check target/jepsen/register-kill-7";
 
 /// Run real clusters of Mechi or etcd under faults, and check what their clients saw
@@ -76,6 +78,9 @@ enum Action {
     /// Run the control plane under faults, and audit its store's whole history
     #[command(after_help = EXAMPLES)]
     Control(ControlArguments),
+    /// Run the example of the controller library under faults, and audit its store's whole history
+    #[command(after_help = EXAMPLES)]
+    Jobs(PlaneArguments),
     /// Check a stored run again
     #[command(after_help = EXAMPLES)]
     Check {
@@ -120,6 +125,20 @@ struct RunArguments {
 
 #[derive(Debug, Args)]
 struct ControlArguments {
+    #[command(flatten)]
+    plane: PlaneArguments,
+    /// Fake nodes
+    #[arg(long, value_name = "N", default_value = "200")]
+    #[arg(value_parser = RangedU64ValueParser::<u32>::new().range(CONTROL_NODES_MIN..=CONTROL_NODES_MAX))]
+    nodes: u32,
+    /// Users that change Deployments, pods and nodes
+    #[arg(long, value_name = "N", default_value = "4")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=CONTROL_USERS_MAX))]
+    users: usize,
+}
+
+#[derive(Debug, Args)]
+struct PlaneArguments {
     /// Minutes of load; healing and checks come on top
     #[arg(long, value_name = "N", default_value = "10")]
     #[arg(value_parser = arguments::time(60.0, 0.2..=CONTROL_MINUTES_MAX))]
@@ -130,14 +149,6 @@ struct ControlArguments {
     /// The same as --server PATH
     #[arg(long, value_name = "PATH", conflicts_with = "server")]
     etcd: Option<String>,
-    /// Fake nodes
-    #[arg(long, value_name = "N", default_value = "200")]
-    #[arg(value_parser = RangedU64ValueParser::<u32>::new().range(CONTROL_NODES_MIN..=CONTROL_NODES_MAX))]
-    nodes: u32,
-    /// Users that change Deployments, pods and nodes
-    #[arg(long, value_name = "N", default_value = "4")]
-    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=CONTROL_USERS_MAX))]
-    users: usize,
     /// Seed of all random choices; a new one for each run by default
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
@@ -151,6 +162,7 @@ fn main() -> ExitCode {
         Action::Run { workload, nemesis, run } => run_cell(Cell { workload, nemesis }, run),
         Action::Matrix { resume, cells, of_commit, run } => run_matrix(cells, of_commit, resume, run),
         Action::Control(arguments) => run_control(arguments),
+        Action::Jobs(arguments) => run_jobs(arguments),
         Action::Check { dir } => check(&dir),
         Action::Report { dir } => write_report(&dir),
         Action::List => Ok(list()),
@@ -204,17 +216,29 @@ fn run_matrix(cells: Vec<Cell>, of_commit: Option<String>, resume: bool, argumen
 }
 
 fn run_control(arguments: ControlArguments) -> Result<ExitCode> {
-    let ControlArguments { minutes: load, server, etcd, nodes, users, seed, out } = arguments;
-    let server = etcd.unwrap_or(server);
-    let seed = seed.unwrap_or_else(seed_from_clock);
-    let dir = out.unwrap_or_else(|| Path::new(DEFAULT_OUT).join(format!("control-{seed}")));
-    ensure_no_run_in(&dir, control::RESULT)?;
-
-    let options = ControlOptions { server, load, nodes, users, seed, dir };
+    let ControlArguments { plane, nodes, users } = arguments;
+    let options = ControlOptions { plane: plane_options("control", plane)?, nodes, users };
     println!("{}", options.command());
 
     let outcome = run_until_signal(control::run(&options))?;
+    Ok(print_outcome(&outcome, &options.plane.dir))
+}
+
+fn run_jobs(arguments: PlaneArguments) -> Result<ExitCode> {
+    let options = plane_options("jobs", arguments)?;
+    println!("{}", jobs::command(&options));
+
+    let outcome = run_until_signal(jobs::run(&options))?;
     Ok(print_outcome(&outcome, &options.dir))
+}
+
+/// Fills in the defaults. The default folder is named after `action`.
+fn plane_options(action: &str, arguments: PlaneArguments) -> Result<PlaneOptions> {
+    let PlaneArguments { minutes: load, server, etcd, seed, out } = arguments;
+    let seed = seed.unwrap_or_else(seed_from_clock);
+    let dir = out.unwrap_or_else(|| Path::new(DEFAULT_OUT).join(format!("{action}-{seed}")));
+    ensure_no_run_in(&dir, plane::RESULT)?;
+    Ok(PlaneOptions { server: etcd.unwrap_or(server), load, seed, dir })
 }
 
 fn check(dir: &Path) -> Result<ExitCode> {
@@ -257,7 +281,7 @@ fn print_results(results: &Results, dir: &Path) -> ExitCode {
     exit_code(results.verdict().is_valid())
 }
 
-/// Prints the findings and the verdict of a run of the control plane.
+/// Prints the findings and the verdict of a run of a control plane.
 fn print_outcome(outcome: &Outcome, dir: &Path) -> ExitCode {
     for finding in &outcome.findings {
         println!("{finding}");
@@ -269,8 +293,8 @@ fn print_outcome(outcome: &Outcome, dir: &Path) -> ExitCode {
         println!("{} more findings", outcome.omitted_findings);
     }
 
-    println!("{}: {}", outcome.verdict_word(), dir.join(control::PAGE).display());
-    exit_code(outcome.verdict() == control::Verdict::Valid)
+    println!("{}: {}", outcome.verdict_word(), dir.join(plane::PAGE).display());
+    exit_code(outcome.verdict() == plane::Verdict::Valid)
 }
 
 fn exit_code(is_valid: bool) -> ExitCode {

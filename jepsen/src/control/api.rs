@@ -1,6 +1,7 @@
 //! A client of the API servers. It sends each request once, to the servers in turn.
 
 use crate::limits::REQUEST_TIMEOUT;
+use crate::plane::outcome::RequestCounts;
 use anyhow::{Context, Result};
 use mechi_apiserver::https::Target;
 use mechi_controller::json::Json;
@@ -27,14 +28,6 @@ impl Outcome {
             Self::Refused(_) | Self::Unknown => None,
         }
     }
-}
-
-/// The number of requests with each outcome.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RequestCounts {
-    pub(super) done: u64,
-    pub(super) refused: u64,
-    pub(super) unknown: u64,
 }
 
 /// The client that all users share.

@@ -1,14 +1,9 @@
 //! Decides whether the control plane has reached the desired state after healing (the liveness rules L1 to L3).
 //!
-//! The control plane has converged if the recorder's copy of the store shows no difference between what the objects ask
-//! for and what exists, and if the control plane has stopped writing. A controller that keeps rewriting a correct state
-//! has not converged.
+//! It compares what the objects ask for with what exists, in the recorder's copy of the store.
 
-use super::api::Api;
-use super::plane::COMPONENTS;
-use super::recorder::Recorder;
-use super::users::{self, GIANT};
-use crate::limits::{QUIET_PERIOD, SETTLE_MAX};
+use super::programs::COMPONENTS;
+use super::users::GIANT;
 use mechi_controller::cache::{Cache, Object};
 use mechi_controller::keys::{self, Kind, ObjectKey};
 use mechi_controller::types::meta::ObjectMeta;
@@ -17,51 +12,9 @@ use mechi_controller::types::pod::Pod;
 use mechi_controller::types::resource::{Resource as _, Stored};
 use mechi_controller::types::workload::{Deployment, ReplicaSet};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Waits until the desired state is reached and has lasted for [`QUIET_PERIOD`]. Returns the time at which it was
-/// reached.
-///
-/// # Errors
-///
-/// After [`SETTLE_MAX`], returns the differences that remain.
-pub(super) async fn wait(api: &Api, recorder: &Recorder) -> Result<Instant, Vec<String>> {
-    let deadline = Instant::now() + SETTLE_MAX;
-    let mut last_work_revision = recorder.last_work_revision();
-    let mut quiet_since = Instant::now();
-
-    loop {
-        // Uncordon nodes and resume rollouts in every round, because a delayed request of a user may still cordon or
-        // pause one.
-        users::remove_obstacles(api, recorder).await;
-
-        let revision = recorder.last_work_revision();
-        if revision != last_work_revision {
-            last_work_revision = revision;
-            quiet_since = Instant::now();
-        }
-        if quiet_since.elapsed() >= QUIET_PERIOD && recorder.with_cache(differences).is_empty() {
-            return Ok(quiet_since);
-        }
-
-        if Instant::now() >= deadline {
-            let mut remaining = recorder.with_cache(differences);
-            if remaining.is_empty() {
-                let age = quiet_since.elapsed();
-                remaining.push(format!(
-                    "the store is still written to: the last revision, {last_work_revision}, is {age:?} old"
-                ));
-            }
-            return Err(remaining);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
 
 /// The differences between the desired state and the actual one.
-fn differences(cache: &Cache) -> Vec<String> {
+pub(super) fn differences(cache: &Cache) -> Vec<String> {
     let mut found = Vec::new();
     for component in COMPONENTS {
         if cache.coord(&keys::election(component)).is_none() {

@@ -1,21 +1,17 @@
-//! The checks of the files that the stopped processes have left: the nodes' journal, and all logs.
+//! The checks of the files that the stopped processes have left: the nodes' journal, and the schedulers' logs.
 
-use super::plane::{JOURNAL, Plane};
-use super::trace::Trace;
+use super::programs::JOURNAL;
+use crate::plane::processes::Plane;
+use crate::plane::summarize;
+use crate::plane::trace::Trace;
 use crate::run_files;
-use anyhow::{Context, Result};
-use mechi_checker::logs;
-use mechi_checker::verdict::Verdict;
+use anyhow::Result;
 use mechi_controller::audit::journals::{Entry, Journals, incarnation};
 use mechi_controller::cache::Cache;
 use mechi_controller::types::pod::Pod;
-use mechi_harness::cluster::LATE;
 use std::collections::BTreeSet;
 use std::io::BufRead;
 use std::path::Path;
-
-/// The number of items that a finding lists. It only counts the rest.
-const ITEMS_SHOWN: usize = 10;
 
 /// The pods that have a running container according to the store, under the names that the journal uses.
 pub(super) fn running_pods(cache: &Cache) -> BTreeSet<String> {
@@ -45,43 +41,15 @@ pub(super) fn check_journal(dir: &Path, running_in_store: &BTreeSet<String>, tra
     Ok(journals.lines())
 }
 
-/// Searches all logs for panics, for violations, and for inconsistencies that schedulers have found in their own queues
-/// (S11).
-///
-/// If the machine was overloaded (`is_starved`), a missed deadline proves nothing. Such violations are then returned
-/// instead of being reported as findings.
-pub(super) fn check_logs(plane: &Plane, store_logs: &Path, is_starved: bool, trace: &Trace) -> Result<Vec<String>> {
-    let mut verdict = Verdict::Valid;
-    for entry in std::fs::read_dir(store_logs).with_context(|| format!("list {}", store_logs.display()))? {
-        let path = entry?.path();
-        verdict = verdict.and(logs::check(&run_files::file_name(&path), run_files::open(&path)?, &[])?);
-    }
-
+/// S11: searches the logs for inconsistencies that schedulers have found in their own queues.
+pub(super) fn check_queues(plane: &Plane, trace: &Trace) -> Result<()> {
     for process in plane.processes() {
         let log = process.read_logs()?;
-        verdict = verdict.and(logs::check(process.name(), log.as_slice(), &[])?);
         for line in String::from_utf8_lossy(&log).lines().filter(|line| line.contains("finding=S11 ")) {
             trace.finding(format!("{}: {line}", process.name()));
         }
     }
-
-    let mut inconclusive = Vec::new();
-    for finding in verdict.findings() {
-        if is_starved && finding.text.contains(LATE) {
-            inconclusive.push(finding.to_string());
-        } else {
-            trace.finding(finding.to_string());
-        }
-    }
-    Ok(inconclusive)
-}
-
-/// The first items of a list, and the number of the others.
-pub(super) fn summarize(items: &[String]) -> String {
-    if items.len() <= ITEMS_SHOWN {
-        return items.join("; ");
-    }
-    format!("{}; and {} more", items[..ITEMS_SHOWN].join("; "), items.len() - ITEMS_SHOWN)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -105,12 +73,5 @@ mod tests {
         assert_eq!(findings.len(), 2, "{findings:?}");
         assert!(findings[0].starts_with("S10 ") && findings[0].contains("is started on n2"), "{findings:?}");
         assert!(findings[1].ends_with("running pods: b; c"), "{findings:?}");
-    }
-
-    #[test]
-    fn long_lists_are_shortened() {
-        let lines: Vec<String> = (0..ITEMS_SHOWN + 2).map(|n| n.to_string()).collect();
-        assert_eq!(summarize(&lines[..2]), "0; 1");
-        assert!(summarize(&lines).ends_with("9; and 2 more"));
     }
 }

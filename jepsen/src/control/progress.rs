@@ -1,16 +1,16 @@
 //! Prints a line about the run every ten seconds, and adds up the processes' counters over their restarts.
 
-use super::api::{Api, RequestCounts};
-use super::plane::{COMPONENTS, Plane};
+use super::api::Api;
+use super::programs::{self, COMPONENTS};
 use super::recorder::Recorder;
-use super::trace::Trace;
+use crate::plane::PRINT_INTERVAL;
+use crate::plane::outcome::RequestCounts;
+use crate::plane::processes::Plane;
+use crate::plane::trace::Trace;
 use mechi_controller::cache::Cache;
 use mechi_controller::types::node::Node;
 use mechi_controller::types::pod::Pod;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts how many times schedulers have checked their own queues.
 pub(super) const QUEUE_AUDITS: &str = "mechi_control_queue_audits_total";
@@ -41,7 +41,7 @@ impl Counters {
     /// Reads the metrics of all processes once.
     pub(super) async fn scrape(&mut self, plane: &Plane) {
         for (position, process) in plane.processes().iter().enumerate() {
-            let Some(metrics) = process.metrics().await else { continue };
+            let Some(metrics) = programs::metrics(process).await else { continue };
             for name in COUNTERS {
                 self.observe(position, name, sum_over_labels(&metrics, name));
             }

@@ -6,7 +6,7 @@
 //! acknowledged, and looks only for labelled ones.
 
 use super::api::Api;
-use super::trace::Trace;
+use crate::plane::trace::Trace;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::time::Duration;

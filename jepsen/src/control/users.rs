@@ -4,7 +4,7 @@
 //! annotation of its own. If the change was acknowledged, that annotation must be there in the end.
 
 use super::api::{Api, Outcome};
-use super::plane::NODE_CPU;
+use super::programs::NODE_CPU;
 use super::recorder::Recorder;
 use crate::limits::{
     CORDONED_MAX, DEPLOYMENTS_PER_USER_MAX, NODES_PER_DELETION, NODES_PER_URGENT_POD, REPLICAS_MAX, URGENT_USERS_MAX,

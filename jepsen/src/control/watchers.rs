@@ -4,8 +4,8 @@
 //! history (rule S9).
 
 use super::recorder::Recorder;
-use super::trace::Trace;
 use crate::limits::WATCH_RETRY_PAUSE;
+use crate::plane::trace::Trace;
 use mechi_controller::audit::Finding;
 use mechi_controller::audit::watch::Watcher as WatcherState;
 use mechi_controller::keys::{ROOT, prefix_end};

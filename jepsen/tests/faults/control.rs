@@ -1,22 +1,21 @@
 //! The control plane under faults. Any verdict but `valid` fails. `jepsen control` repeats a run.
 
 use mechi_harness::{oracle, size, usage};
-use mechi_jepsen::control::{self, ControlOptions, PAGE, RESULT, Verdict};
+use mechi_jepsen::control::{self, ControlOptions};
+use mechi_jepsen::plane::{PAGE, PlaneOptions, RESULT, Verdict};
 use std::path::Path;
 use std::time::Duration;
 
 async fn converges_on(server: String) {
     let home = tempfile::tempdir().expect("a folder");
+    let load = Duration::from_secs(size::scaled(20, 120));
     let options = ControlOptions {
-        server,
-        load: Duration::from_secs(size::scaled(20, 120)),
+        plane: PlaneOptions { server, load, seed: 11, dir: home.path().to_owned() },
         nodes: size::fixed(20, 100) as u32,
         users: size::fixed(2, 4) as usize,
-        seed: 11,
-        dir: home.path().to_owned(),
     };
     let outcome = control::run(&options).await.unwrap_or_else(|error| panic!("{}: {error:#}", options.command()));
-    assert!(options.dir.join(RESULT).exists() && options.dir.join(PAGE).exists());
+    assert!(home.path().join(RESULT).exists() && home.path().join(PAGE).exists());
     if outcome.verdict() != Verdict::Valid {
         println!("the files are in {}", home.keep().display());
         panic!("{}: {}", options.command(), [outcome.findings, outcome.gaps].concat().join("\n"));

@@ -1,4 +1,5 @@
-//! Real processes under faults: cells of the store, the control plane, and judges whose input is broken.
+//! Real processes under faults: cells of the store, the control planes, and judges whose input is broken.
 
 mod cells;
 mod control;
+mod jobs;

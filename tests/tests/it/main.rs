@@ -56,7 +56,6 @@ mod takeover;
 mod tls;
 mod membership;
 mod floods;
-mod jobs;
 mod join;
 mod lock;
 mod scale;

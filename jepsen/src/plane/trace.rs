@@ -10,17 +10,17 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The file, in the run's folder.
-pub(super) const TRACE: &str = "trace.log";
+pub(crate) const TRACE: &str = "trace.log";
 
 /// How many times a kind of fault was injected, and how many times it had an effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
-    pub(super) rounds: u64,
-    pub(super) effects: u64,
+pub(crate) struct Tally {
+    pub(crate) rounds: u64,
+    pub(crate) effects: u64,
 }
 
 /// The log of one run.
-pub(super) struct Trace {
+pub(crate) struct Trace {
     start: Instant,
     inner: Mutex<Inner>,
 }
@@ -31,14 +31,17 @@ struct Inner {
     findings: Vec<String>,
     /// The number of findings beyond [`CONTROL_FINDINGS_MAX`]. They are written to the file, but not kept in memory.
     omitted_findings: usize,
+    /// The reasons why the run is inconclusive.
+    gaps: Vec<String>,
 }
 
 impl Trace {
     /// Creates the file.
-    pub(super) fn create(dir: &Path) -> Result<Self> {
+    pub(crate) fn create(dir: &Path) -> Result<Self> {
         let path = dir.join(TRACE);
         let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
-        let inner = Inner { file, faults: BTreeMap::new(), findings: Vec::new(), omitted_findings: 0 };
+        let inner =
+            Inner { file, faults: BTreeMap::new(), findings: Vec::new(), omitted_findings: 0, gaps: Vec::new() };
         Ok(Self { start: Instant::now(), inner: Mutex::new(inner) })
     }
 
@@ -47,7 +50,7 @@ impl Trace {
     }
 
     /// Seconds since the run began.
-    pub(super) fn seconds(&self) -> f64 {
+    pub(crate) fn seconds(&self) -> f64 {
         self.start.elapsed().as_secs_f64()
     }
 
@@ -57,26 +60,26 @@ impl Trace {
     }
 
     /// Adds a line.
-    pub(super) fn log(&self, text: &str) {
+    pub(crate) fn log(&self, text: &str) {
         self.write(&mut self.lock(), text);
     }
 
     /// Adds the start of a fault.
-    pub(super) fn fault(&self, kind: &'static str, about: &str) {
+    pub(crate) fn fault(&self, kind: &'static str, about: &str) {
         let mut inner = self.lock();
         inner.faults.entry(kind).or_default().rounds += 1;
         self.write(&mut inner, &format!("{kind}: {about}"));
     }
 
     /// Adds an effect of a fault.
-    pub(super) fn effect(&self, kind: &'static str, what: &str) {
+    pub(crate) fn effect(&self, kind: &'static str, what: &str) {
         let mut inner = self.lock();
         inner.faults.entry(kind).or_default().effects += 1;
         self.write(&mut inner, &format!("{kind}: {what}"));
     }
 
     /// Adds a finding.
-    pub(super) fn finding(&self, text: String) {
+    pub(crate) fn finding(&self, text: String) {
         let mut inner = self.lock();
         self.write(&mut inner, &format!("FINDING {text}"));
         if inner.findings.len() < CONTROL_FINDINGS_MAX {
@@ -86,18 +89,30 @@ impl Trace {
         }
     }
 
+    /// Adds a reason why the run is inconclusive.
+    pub(crate) fn gap(&self, text: String) {
+        let mut inner = self.lock();
+        self.write(&mut inner, &format!("inconclusive: {text}"));
+        inner.gaps.push(text);
+    }
+
+    /// The reasons why the run is inconclusive.
+    pub(crate) fn gaps(&self) -> Vec<String> {
+        self.lock().gaps.clone()
+    }
+
     /// Faults by kind.
-    pub(super) fn faults(&self) -> BTreeMap<&'static str, Tally> {
+    pub(crate) fn faults(&self) -> BTreeMap<&'static str, Tally> {
         self.lock().faults.clone()
     }
 
     /// The findings, up to [`CONTROL_FINDINGS_MAX`].
-    pub(super) fn findings(&self) -> Vec<String> {
+    pub(crate) fn findings(&self) -> Vec<String> {
         self.lock().findings.clone()
     }
 
     /// The number of findings beyond [`CONTROL_FINDINGS_MAX`].
-    pub(super) fn omitted_findings(&self) -> usize {
+    pub(crate) fn omitted_findings(&self) -> usize {
         self.lock().omitted_findings
     }
 }

@@ -4,12 +4,11 @@
 //! links and performs an operator's actions: compactions and transfers of leadership. The series act on different
 //! things, so neither undoes a fault of the other.
 
-use super::plane::{API, COMPONENTS, Plane, Process};
-use super::recorder::Recorder;
-use super::trace::Trace;
+use super::Run;
+use super::processes::{Plane, Process};
+use super::recorder::{Audit, Recorder};
 use crate::nemesis::{self, Partition, random_duration, sample};
 use anyhow::Result;
-use mechi_client::Client;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::rng::Rng;
 use std::ops::Range;
@@ -28,28 +27,22 @@ const COMPACT: &str = "compact";
 const MOVE_LEADER: &str = "move-leader";
 
 /// The kinds of faults, in the order of a report.
-pub(super) const KINDS: [&str; 8] =
+pub(crate) const KINDS: [&str; 8] =
     [KILL_STORE, KILL_CONTROL, PAUSE_STORE, PAUSE_CONTROL, PARTITION, CUT_CONTROL, COMPACT, MOVE_LEADER];
 
-/// What the faults act on, and where they report.
-#[derive(Clone, Copy)]
-pub(super) struct Targets<'a> {
-    pub(super) cluster: &'a Cluster,
-    pub(super) plane: &'a Plane,
-    pub(super) recorder: &'a Recorder,
-    pub(super) trace: &'a Trace,
-    /// An administrator's client of the store. It bypasses the proxies, so network faults do not affect it.
-    pub(super) operator: &'a Client,
-}
+/// Chooses the processes of the control plane that a fault hits.
+pub(crate) type ChooseVictims<A> = for<'a> fn(&'a Plane, &Recorder<A>, &mut Rng) -> Vec<&'a Process>;
 
 /// Injects faults until `end`.
 ///
 /// # Errors
 ///
 /// Fails if a process cannot be signalled or started. A fault may then still be in place.
-pub(super) async fn run(targets: Targets<'_>, seed: u64, end: Instant) -> Result<()> {
-    let series =
-        |number: u64| Series { targets, rng: Rng::new(seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15)), end };
+pub(super) async fn run<A: Audit>(run: &Run<A>, choose_victims: ChooseVictims<A>, end: Instant) -> Result<()> {
+    let series = |number: u64| {
+        let rng = Rng::new(run.options.seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        Series { run, choose_victims, rng, end }
+    };
     tokio::try_join!(series(1).disturb_processes(), series(2).disturb_environment())?;
     Ok(())
 }
@@ -110,13 +103,14 @@ impl Victim<'_> {
 }
 
 /// Faults that follow each other.
-struct Series<'a> {
-    targets: Targets<'a>,
+struct Series<'a, A> {
+    run: &'a Run<A>,
+    choose_victims: ChooseVictims<A>,
     rng: Rng,
     end: Instant,
 }
 
-impl<'a> Series<'a> {
+impl<'a, A: Audit> Series<'a, A> {
     async fn disturb_processes(mut self) -> Result<()> {
         while !self.is_over() {
             match self.rng.below(4) {
@@ -157,7 +151,7 @@ impl<'a> Series<'a> {
 
     /// Chooses the members for a fault: mostly the store's leader, sometimes any member, and rarely all.
     async fn random_members(&mut self) -> Vec<usize> {
-        let cluster = self.targets.cluster;
+        let cluster = &self.run.cluster;
         let any = self.rng.below(cluster.len() as u64) as usize;
         match self.rng.below(10) {
             0..6 => vec![cluster.leader_now().await.unwrap_or(any)],
@@ -166,23 +160,12 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Chooses the processes for a fault: mostly a leading replica, sometimes an API server or any replica, and rarely
-    /// a whole component or the nodes.
     fn random_processes(&mut self) -> Vec<&'a Process> {
-        let Targets { plane, recorder, .. } = self.targets;
-        let component = *self.rng.pick(&COMPONENTS);
-        let any = self.rng.pick(plane.replicas());
-        match self.rng.below(10) {
-            0..4 => vec![recorder.leader_of(component).and_then(|leader| plane.with_identity(&leader)).unwrap_or(any)],
-            4..7 => vec![*self.rng.pick(&plane.replicas_of(API))],
-            7 => vec![any],
-            8 => plane.replicas_of(component),
-            _ => vec![plane.nodes()],
-        }
+        (self.choose_victims)(&self.run.plane, &self.run.recorder, &mut self.rng)
     }
 
     async fn stop_members(&mut self, kind: &'static str, how: Stop, length_ms: Range<u64>) -> Result<()> {
-        let cluster = self.targets.cluster;
+        let cluster = &self.run.cluster;
         let victims = self.random_members().await.into_iter().map(|member| Victim::Member(cluster, member)).collect();
         self.stop(kind, how, victims, length_ms).await
     }
@@ -200,7 +183,7 @@ impl<'a> Series<'a> {
         victims: Vec<Victim<'_>>,
         length_ms: Range<u64>,
     ) -> Result<()> {
-        let Targets { plane, trace, .. } = self.targets;
+        let trace = &self.run.trace;
         trace.fault(kind, &join_names(victims.iter().map(Victim::name)));
 
         let state = match how {
@@ -209,9 +192,7 @@ impl<'a> Series<'a> {
         };
         for victim in &victims {
             // Check for crashes first, or a crashed process would be mistaken for one that this fault has killed.
-            if let Some(exit) = plane.unexpected_exit() {
-                trace.finding(exit);
-            }
+            self.run.check_processes();
             if victim.stop(how)? {
                 trace.effect(kind, &format!("{} {state}", victim.name()));
             }
@@ -226,7 +207,7 @@ impl<'a> Series<'a> {
 
     /// Cuts links between members, or between members and their clients, which include the control plane.
     async fn partition(&mut self) {
-        let Targets { cluster, plane, trace, .. } = self.targets;
+        let Run { cluster, plane, trace, .. } = self.run;
         let leader = cluster.leader_now().await;
         let Partition { shape, links, cut_off_from_clients: cut_off, .. } =
             Partition::draw(&mut self.rng, cluster.len(), leader);
@@ -257,7 +238,7 @@ impl<'a> Series<'a> {
 
     /// Cuts processes of the control plane off from all members, or from some.
     async fn cut_control(&mut self) {
-        let Targets { cluster, trace, .. } = self.targets;
+        let Run { cluster, trace, .. } = self.run;
         let processes = self.random_processes();
         let count = if self.rng.chance(70) { cluster.len() } else { 1 + self.rng.below(cluster.len() as u64) as usize };
         let members = sample(&mut self.rng, cluster.len(), count);
@@ -284,7 +265,7 @@ impl<'a> Series<'a> {
 
     /// Compacts repeatedly, each time at the last revision that the recorder has seen.
     async fn compact(&mut self) {
-        let Targets { recorder, trace, operator, .. } = self.targets;
+        let Run { recorder, trace, operator, .. } = self.run;
         let times = 5 + self.rng.below(20);
         trace.fault(COMPACT, &format!("{times} times"));
 
@@ -306,7 +287,7 @@ impl<'a> Series<'a> {
     }
 
     async fn move_leader(&mut self) {
-        let Targets { cluster, trace, .. } = self.targets;
+        let Run { cluster, trace, .. } = self.run;
         let times = 1 + self.rng.below(5);
         trace.fault(MOVE_LEADER, &format!("{times} times"));
 
