@@ -109,6 +109,7 @@ async fn an_unparsable_owner_keeps_its_dependents_until_it_is_deleted() {
     // When the owner is deleted, its pods are queued, although its uid is unknown.
     assert_eq!(api.delete::<ReplicaSet>("a", key.name(), &Deletion::default(), NOW.time).await, Ok(true));
     let (mut cache, mut dispatcher) = (broken, super::fixture::dispatcher());
+    review(&mut dispatcher, &cache);
     let (from, end) = (cache.at() + 1, keys::prefix_end(keys::ROOT).into());
     let batch = kv.with(|store| store.events(&keys::ROOT.into(), &end, from, usize::MAX)).expect("not compacted");
     let changes = cache.apply(batch);
@@ -140,14 +141,19 @@ const ADOPTERS: [(Reconciler, &str, &str); 7] = [
     (Reconciler::DaemonSet, DAEMON_SETS, REVISIONS),
 ];
 
+/// Reconciles everything without writing, so that the dispatcher knows what each reconcile reads.
+fn review(dispatcher: &mut Dispatcher, cache: &mechi_model::cache::Cache) {
+    dispatcher.changed(cache, &Default::default(), Priority::Review);
+    while let Some((task, _)) = dispatcher.next(cache, NOW) {
+        dispatcher.ended(&task, &super::dispatch::PlanResult::Written(None), NOW);
+    }
+}
+
 /// The keys whose reconcile a write causes, and which then write the same object.
 async fn adopters(kv: &Local, reconciler: Reconciler, key: &ObjectKey, object: Value) -> Vec<String> {
     let mut cache = kv.with(|store| cache_of(store));
     let mut dispatcher = Dispatcher::new([reconciler]);
-    dispatcher.changed(&cache, &Default::default(), Priority::Review);
-    while let Some((task, _)) = dispatcher.next(&cache, NOW) {
-        dispatcher.ended(&task, &super::dispatch::PlanResult::Written(None), NOW);
-    }
+    review(&mut dispatcher, &cache);
 
     put(kv, &key.to_string(), object).await;
     let end = keys::prefix_end(keys::ROOT).into();
@@ -168,8 +174,10 @@ async fn an_object_without_a_controller_queues_the_owners_that_select_it() {
         put(&kv, &ObjectKey::of_resource(owners, "a", "web").to_string(), deployment(0)).await;
 
         for (app, expected) in [("web", &["web"][..]), ("other", &[])] {
-            let key = ObjectKey::of_resource(dependents, "a", app);
-            let orphan = json!({"metadata": {"name": app, "namespace": "a", "labels": {"app": app}}});
+            // A StatefulSet adopts only pods with such a name.
+            let name = format!("{app}-0");
+            let key = ObjectKey::of_resource(dependents, "a", &name);
+            let orphan = json!({"metadata": {"name": name, "namespace": "a", "labels": {"app": app}}});
             assert_eq!(adopters(&kv, reconciler, &key, orphan).await, expected, "{owners} and {dependents}");
         }
     }

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::controllers::{deployment, reconciler::Reconciler};
-use mechi_model::cache::ReflectorCache as _;
 use mechi_model::keys::{self, prefix_end};
 use mechi_model::kv::memory::Memory;
 use mechi_model::limits::{NAME_BEGIN_CHARS_MAX, OBJECT_BYTES_MAX, READ_BYTES_MAX};
