@@ -9,6 +9,7 @@ pub mod load;
 pub mod machine;
 pub mod metrics;
 pub mod objects;
+pub mod operations;
 pub mod outage;
 pub mod plot;
 pub mod process;

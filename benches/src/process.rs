@@ -1,6 +1,6 @@
 //! The CPU time, memory and disk space of a process.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -8,22 +8,16 @@ use std::time::Duration;
 
 pub use mechi_harness::process::disk_bytes as disk;
 
-/// The unit of the times in `/proc/PID/stat`: Linux has 100 ticks a second there on every machine.
-const TICKS_PER_SECOND: u64 = 100;
-
-/// The CPU time (user and system) of a process so far, with all its threads.
+/// The CPU time (user and system) of a process so far, with all its threads, also those that have ended.
+#[allow(unsafe_code)]
 pub fn cpu(pid: u32) -> Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
-    cpu_of(&stat).context("an unknown form of /proc/PID/stat")
-}
-
-fn cpu_of(stat: &str) -> Option<Duration> {
-    // The process name may contain spaces and brackets. The 12th and 13th field after it are utime and stime.
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let mut fields = fields.split(' ').skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some(Duration::from_millis((user + system) * 1_000 / TICKS_PER_SECOND))
+    // Linux's id of a process's clock. `/proc` has that time only in steps of 10 ms.
+    let clock = i32::try_from(pid).ok().filter(|pid| (1..1 << 28).contains(pid)).map(|pid| (!pid << 3) | 2);
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call writes only to `time`.
+    let is_read = clock.is_some_and(|clock| unsafe { libc::clock_gettime(clock as _, &raw mut time) } == 0);
+    ensure!(is_read, "process {pid} does not exist");
+    Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
 }
 
 /// A thread of a process.
@@ -148,10 +142,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_read_after_any_process_name() {
-        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 9 0 100";
-        assert_eq!(cpu_of(stat), Some(Duration::from_secs(3)));
-        assert_eq!(cpu_of("7 (a) S 1"), None);
+    fn cpu_time_includes_threads_that_have_ended() {
+        let spin = || {
+            let own = || Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime));
+            while own().expect("a time") < Duration::from_millis(3) {}
+        };
+        let before = cpu(std::process::id()).expect("it runs");
+        std::thread::spawn(spin).join().expect("it ends");
+        assert!(cpu(std::process::id()).expect("it runs") - before >= Duration::from_millis(3));
+        cpu(u32::MAX).expect_err("no such process");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The results of a comparison, in `results.json`. It is written after every run, so that `--resume` can continue.
 
+use crate::operations::table::is_operation;
 use crate::scenario::Sample;
 use crate::servers::Programs;
 use crate::steal::CpuTicks;
@@ -90,7 +91,7 @@ impl Run {
         let samples = measure().with_context(|| format!("{scenario} with {server}"))?;
         let steal_percent = Some(CpuTicks::now()?.steal_percent_since(ticks));
 
-        for sample in &samples {
+        for sample in samples.iter().filter(|sample| !is_operation(sample)) {
             print!(" {} {}", sample.metric, number(sample.value));
             if let (Some(servers), Some(clients)) = (sample.server_us, sample.client_us) {
                 print!(" ({} µs, {client} {} µs)", number(servers), number(clients));

@@ -36,6 +36,16 @@ impl Programs {
         Ok(Self { etcd, mechi, etcd_version, mechi_version })
     }
 
+    /// The `mechictl` beside Mechi's program.
+    pub fn mechictl(&self) -> PathBuf {
+        self.mechi.with_file_name("mechictl")
+    }
+
+    /// The `etcdutl` beside etcd's program.
+    pub fn etcdutl(&self) -> PathBuf {
+        self.etcd.with_file_name("etcdutl")
+    }
+
     /// The program of one kind of server.
     pub fn of(&self, kind: Kind) -> &Path {
         match kind {

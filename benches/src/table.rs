@@ -1,9 +1,9 @@
 //! Writes a comparison as Markdown tables.
 
-use crate::ceiling;
 use crate::metrics::{METRICS, Metric};
 use crate::results::{BASELINE, Results, median};
 use crate::scenario::Sample;
+use crate::{ceiling, operations};
 use std::fmt::Write;
 
 /// Writes the whole page.
@@ -63,6 +63,7 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
     }
     cpu_section(page, results)?;
     baseline_section(page, results)?;
+    operations::table::sections(page, results)?;
     ceiling::section(page, results)
 }
 
@@ -71,7 +72,7 @@ fn cpu_section(page: &mut String, results: &Results) -> std::fmt::Result {
     let server_cpu = |sample: &Sample| sample.server_us;
     let client_cpu = |sample: &Sample| sample.client_us;
     let mut samples = results.runs.iter().flat_map(|run| &run.samples);
-    if samples.all(|sample| sample.server_us.is_none()) {
+    if samples.all(|sample| sample.server_us.is_none() || operations::table::is_operation(sample)) {
         return Ok(());
     }
 

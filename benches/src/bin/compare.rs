@@ -9,6 +9,7 @@ use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use mechi_benches::arguments::BothPrograms;
 use mechi_benches::load::limits::PODS_MAX;
+use mechi_benches::operations::Size;
 use mechi_benches::results::{BASELINE, Results, Run, median, server};
 use mechi_benches::scenario::{LONG, SCENARIOS, Scale, Scenario, Setting};
 use mechi_benches::servers::Programs;
@@ -34,7 +35,7 @@ struct Options {
     /// Rounds; each runs all scenarios once with each server, in about 12 minutes on two cores
     #[arg(long, value_name = "N", default_value = "5", value_parser = arguments::rounds())]
     rounds: usize,
-    /// Run only these scenarios, listed below [default: all but quiet, steady, steady_5, objects and huge]
+    /// Run only these scenarios, listed below [default: all but quiet, steady, steady_5, objects, operations, huge]
     #[arg(
         long,
         value_name = "NAME,...",
@@ -47,6 +48,12 @@ struct Options {
     #[arg(long, value_name = "N", default_value_t = Scale::FULL.pods)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=PODS_MAX))]
     pods: u64,
+    /// Keys and mean bytes of a value in the scenario operations
+    #[arg(long, value_name = "KEYSxBYTES,...", value_delimiter = ',', default_values_t = Scale::FULL.sizes.to_vec())]
+    sizes: Vec<Size>,
+    /// Chooses the keys and values of the scenario operations; each round has others
+    #[arg(long, value_name = "N", default_value = "0")]
+    seed: u32,
     /// Write results.json, RESULTS.md and the plots into this folder
     #[arg(long, value_name = "DIR", default_value = "target/compare")]
     out: PathBuf,
@@ -124,6 +131,14 @@ fn main() -> Result<()> {
     }
 
     let programs = options.programs.find()?;
+    if is_selected(&options.only, "operations") && !options.without_etcd {
+        let etcdutl = programs.etcdutl();
+        ensure!(
+            etcdutl.exists(),
+            "operations needs {}: give --etcd a program with etcdutl beside it",
+            etcdutl.display()
+        );
+    }
     let baseline = options.baseline.clone().map(|path| Programs::find(programs.etcd.clone(), path)).transpose()?;
 
     std::fs::create_dir_all(&options.out)?;
@@ -176,7 +191,8 @@ fn measure(
     contenders: &[&Contender],
     half_rate: Option<f64>,
 ) -> Result<Vec<Run>> {
-    let scale = Scale { pods: options.pods, ..Scale::FULL };
+    let seed = u64::from(options.seed) << 32 | round as u64;
+    let scale = Scale { pods: options.pods, seed, sizes: options.sizes.clone().leak(), ..Scale::FULL };
     let run = |contender: &&Contender| {
         let setting = Setting { programs: contender.programs.clone(), scale, half_rate };
         Run::measure(round, scenario.name, contender.name, "load", || (scenario.run)(&setting, contender.kind))

@@ -12,6 +12,7 @@ mod tls;
 mod watching;
 
 use crate::load::report::Report;
+use crate::operations::{self, Size};
 use crate::outage::{FAILOVER, Fault, measure};
 use crate::results::median;
 use crate::servers::Programs;
@@ -54,6 +55,9 @@ pub struct Scale {
     pub write_seats: usize,
     /// Leaders to kill for one figure.
     pub failovers: usize,
+    /// The data of the scenario `operations`: the seed of its keys and values, and its sizes.
+    pub seed: u64,
+    pub sizes: &'static [Size],
 }
 
 impl Scale {
@@ -76,6 +80,13 @@ impl Scale {
         idle_watches: 100_000,
         write_seats: 512,
         failovers: 5,
+        seed: 0,
+        sizes: &[
+            Size { keys: 2_000, value_bytes: 100 },
+            Size { keys: 2_000, value_bytes: 4_000 },
+            Size { keys: 200_000, value_bytes: 100 },
+            Size { keys: 200_000, value_bytes: 4_000 },
+        ],
     };
 
     /// The smallest sizes that give every figure, for a smoke test.
@@ -97,6 +108,8 @@ impl Scale {
         idle_watches: 100,
         write_seats: 4,
         failovers: 1,
+        seed: 0,
+        sizes: &[Size { keys: 200, value_bytes: 600 }],
     };
 }
 
@@ -183,11 +196,23 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario { name: "steady", run: storage::steady },
     Scenario { name: "steady_5", run: storage::steady_5 },
     Scenario { name: "objects", run: objects::objects },
+    Scenario { name: "operations", run: every_operation },
     Scenario { name: "huge", run: storage::huge },
 ];
 
 /// The scenarios that take many minutes, and run only if they are named.
-pub const LONG: [&str; 5] = ["quiet", "steady", "steady_5", "objects", "huge"];
+pub const LONG: [&str; 6] = ["quiet", "steady", "steady_5", "objects", "operations", "huge"];
+
+/// Times every operation, at each size on a fresh server.
+fn every_operation(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {
+    let Scale { seed, sizes, settle, .. } = setting.scale;
+    let mut samples = Vec::new();
+    for &size in sizes {
+        let timings = operations::measure(&setting.programs, kind, size, seed, settle / 2).context(size)?;
+        samples.extend(timings.iter().map(|timing| operations::table::sample(size, timing)));
+    }
+    Ok(samples)
+}
 
 /// Measures the time from the death of a leader to the next acknowledged write, with three members.
 fn failover(setting: &Setting, kind: Kind) -> Result<Vec<Sample>> {

@@ -5,6 +5,7 @@ mod command_lines;
 mod control;
 
 use mechi_benches::metrics::{METRICS, find};
+use mechi_benches::operations::table::is_operation;
 use mechi_benches::results::{Results, Run};
 use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
 use mechi_benches::servers::{Programs, Servers};
@@ -29,7 +30,7 @@ fn bench_every_scenario_gives_its_figures() {
             (scenario.run)(&setting, Kind::Mechi).unwrap_or_else(|error| panic!("{}: {error:#}", scenario.name));
         for sample in &samples {
             assert!(
-                find(&sample.metric).is_some(),
+                find(&sample.metric).is_some() || is_operation(sample),
                 "{} returns {}, which is not in METRICS",
                 scenario.name,
                 sample.metric
@@ -74,6 +75,7 @@ fn bench_every_scenario_gives_its_figures() {
         assert!(page.contains(metric.title), "{} is missing in the table", metric.title);
     }
     assert!(page.contains("calculated, not measured") && page.contains("| mechi | 32 |"), "{page}");
+    assert!(page.contains("| list of all | 1.00 (1.00) |"), "{page}");
     assert!(chart::ratios(&results).contains("Writes per second"));
 }
 
