@@ -216,6 +216,12 @@ pub const HISTORY_KEY_BYTES_MAX: usize = 256;
 /// Bytes of an answer that is gathered in memory; a longer one streams out under flow control.
 pub const READY_BYTES_MAX: u64 = 1 << 20;
 
+/// Bytes that one list loads ahead of its client; later values are loaded when these are sent.
+pub const READ_AHEAD_BYTES_MAX: u64 = 64 << 20;
+
+/// Keys that are counted under one lock on the state. Counting a key is much quicker than reading it.
+pub const COUNT_SLICE_KEYS: usize = 8 * mechi_core::limits::SLICE_KEYS_MAX;
+
 /// Pieces of a response of up to this many bytes are copied into a common buffer; longer ones travel as they are,
 /// uncopied.
 pub const COPY_BYTES_MAX: usize = 16 * 1024;
@@ -253,6 +259,9 @@ pub const EXPORT_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Bytes of records that an export turns into pages at once. A part includes the record that takes it over this size.
 pub const EXPORT_PART_BYTES: usize = 1 << 20;
+
+/// Records of such a part; more wait for the next part.
+pub const EXPORT_PART_RECORDS: usize = 4_096;
 
 // The fast path.
 
@@ -321,9 +330,11 @@ pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// content may be the cause.
 pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
 
-/// Records that are loaded from the database under one lock of its catalog. This bounds how long the keeper waits for
-/// that lock.
-pub const STORE_LOAD_RECORDS: usize = 256;
+/// Loaded records that are cached under one lock on the state. This bounds how long a write waits for that lock.
+pub const CACHED_RECORDS_PER_LOCK: usize = 256;
+
+/// Bytes of the buffers for frames that a thread keeps for its next read; larger ones are freed.
+pub const KEPT_FRAME_BUFFER_BYTES_MAX: usize = 4 * mechi_core::limits::BLOCK_BYTES_MAX;
 
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
 pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;

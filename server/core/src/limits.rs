@@ -234,11 +234,12 @@ pub const READ_ROUND_RETRY_MS: u64 = 500;
 /// A read that gets no read point is refused after this many milliseconds plus two election timeouts (etcd: 5 s).
 pub const READ_TIMEOUT_MS: u64 = 5_000;
 
-/// Bytes of values that are loaded for requests before the state is locked; further ones are loaded under the lock.
-pub const PREFETCH_BYTES_MAX: u64 = 64 << 20;
+/// Bytes of values that are loaded for the compares of txns before the state is locked. A compare of a range needs only
+/// one value at a time, so further ones are loaded under the lock.
+pub const PREFETCH_COMPARED_BYTES_MAX: u64 = 64 << 20;
 
-/// Keys that are visited to find the values to prefetch; further values are loaded under the lock.
-pub const PREFETCH_KEYS_MAX: usize = 100_000;
+/// Frames that one step of a read decodes. This bounds how long the keeper waits for the lock on the catalog.
+pub const READ_STEP_FRAMES: usize = 256;
 
 // Leases.
 
@@ -327,6 +328,12 @@ pub const WATCH_MESSAGES_SPARE: usize = 4_096;
 /// Bytes of values that are loaded at once for lagging watchers; the revision that crosses the bound is still loaded
 /// whole.
 pub const WATCH_LOAD_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes of further values that such a load may fetch for the later events of watchers with `prev_kv`.
+pub const WATCH_AHEAD_BYTES_MAX: usize = 16 << 20;
+
+/// Changes that are searched for those values; later changes wait for the next load.
+pub const WATCH_AHEAD_CHANGES_MAX: usize = 100_000;
 
 // Quota rules.
 
@@ -478,11 +485,7 @@ pub const SWEEP_SLICES_MAX: usize = 500;
 /// large value.
 pub const AGING_RECORD_BYTES_MIN: u32 = 512;
 
-/// The least time for which a value stays in memory after a read has loaded it. Without a further read, it is evicted
-/// within twice that time.
-pub const LOADED_VALUE_AGE: Duration = Duration::from_secs(5);
-
-/// The least time for which a large value stays in memory after a read.
+/// The least time for which a large or loaded value stays in memory after a read.
 pub const READ_VALUE_AGE: Duration = Duration::from_secs(600);
 
 /// Bytes of changes at which a flush begins.

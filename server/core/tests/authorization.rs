@@ -10,7 +10,7 @@ mod size;
 
 use bytes::Bytes;
 use mechi_core::apply::state::State;
-use mechi_core::apply::{AnswerTo, Outcomes, apply, kv, txn};
+use mechi_core::apply::{AnswerTo, Outcomes, apply, kv};
 use mechi_core::auth::Caller;
 use mechi_core::command::{RequestLimits, check, check_range, encode, is_read_only};
 use mechi_core::outcome::{Error, Response};
@@ -208,8 +208,7 @@ impl Member {
                 match request {
                     Request::Txn(txn) if is_read_only(txn) => {
                         state.permit(caller, txn)?;
-                        let answer = txn::read(state, txn, &AllInMemory).expect("all is in memory");
-                        answer.map(|answer| format!("{answer:?}"))
+                        self.apply(&Caller::Member, request.clone()).map(|answer| format!("{answer:?}"))
                     }
                     request => self.apply(caller, request.clone()).map(|answer| format!("{answer:?}")),
                 }

@@ -11,11 +11,11 @@ mod size;
 use bytes::Bytes;
 use mechi_core as tested_core;
 use mechi_core::apply::state::State;
-use mechi_core::apply::{AnswerTo, Outcomes, apply, kv, txn};
-use mechi_core::command::{RequestLimits, check, encode, is_read_only};
-use mechi_core::outcome::{Error, Fatal, Response};
+use mechi_core::apply::{AnswerTo, Outcomes, apply, kv};
+use mechi_core::command::{RequestLimits, check, encode};
+use mechi_core::outcome::{Error, Response};
+use mechi_core::store;
 use mechi_core::store::entry::Head;
-use mechi_core::store::{self, Values};
 use mechi_core::types::entry::Entry;
 use mechi_core::types::record::Record;
 use mechi_core::types::{KeyRange, Revision};
@@ -29,14 +29,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 /// Every record ever written: where values are found that have left memory.
-#[derive(Default)]
-struct AllRecords(BTreeMap<Revision, Record>);
-
-impl Values for AllRecords {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        Ok(revisions.iter().map(|revision| self.0.get(revision).cloned()).collect())
-    }
-}
+type AllRecords = BTreeMap<Revision, Record>;
 
 /// One member.
 struct Member {
@@ -61,7 +54,7 @@ impl Member {
         let mut out = Outcomes::default();
         apply(&mut self.state, &entry, self.answer, &self.values, &mut out).expect("every entry here can be applied");
         for change in self.state.mvcc.changes(before + 1) {
-            self.values.0.insert(change.revision, change.head.clone());
+            self.values.insert(change.revision, change.head.clone());
         }
         assert!(out.answers.iter().all(|(id, _)| *id == index));
         out.answers.pop().map(|(_, answer)| without_details(answer))
@@ -70,7 +63,7 @@ impl Member {
     fn evict(&mut self) {
         let revision = self.state.mvcc.revision();
         self.state.mvcc.set_flushed(revision);
-        let records = self.values.0.range(self.state.mvcc.cached_from()..);
+        let records = self.values.range(self.state.mvcc.cached_from()..);
         let heads: Vec<Head> =
             records.map(|(at, record)| store::entry::Entry::new(*at, false, record.clone()).into()).collect();
         self.state.mvcc.evict(&heads, 0);
@@ -219,12 +212,6 @@ proptest! {
                 proposer.evict();
             }
             if check(&request, &RequestLimits::default()).is_ok() {
-                if let Request::Txn(txn) = &request
-                    && is_read_only(txn)
-                {
-                    let served = txn::read(&proposer.state, txn, &proposer.values).unwrap().map(Response::Txn);
-                    prop_assert_eq!(served, model.clone().apply(&request), "read {:?}", request);
-                }
                 let wanted = model.apply(&request);
                 prop_assert_eq!(proposer.apply(&request), Some(wanted), "{:?}", request);
                 prop_assert_eq!(other.apply(&request), None);

@@ -73,15 +73,15 @@ impl Store for Scratch {
         Ok(())
     }
 
-    fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
+    fn read_into(&self, generation: u64, blocks: Range<u32>, bytes: &mut Vec<u8>) -> Result<bool, Fatal> {
         mechi_bulk::give_way();
         let generations = self.generations.borrow();
-        let Some(GenerationFile { file, offsets }) = generations.get(&generation) else { return Ok(None) };
-        let Some(&[from, .., to]) = offsets.get(blocks.start as usize..=blocks.end as usize) else { return Ok(None) };
+        let Some(GenerationFile { file, offsets }) = generations.get(&generation) else { return Ok(false) };
+        let Some(&[from, .., to]) = offsets.get(blocks.start as usize..=blocks.end as usize) else { return Ok(false) };
 
-        let mut bytes = vec![0; (to - from) as usize];
-        file.read_exact_at(&mut bytes, from).map_err(|error| self.io_error(error))?;
-        Ok(Some(bytes))
+        bytes.resize((to - from) as usize, 0);
+        file.read_exact_at(bytes, from).map_err(|error| self.io_error(error))?;
+        Ok(true)
     }
 
     fn seal(&self, _: u64) -> Result<(), Fatal> {

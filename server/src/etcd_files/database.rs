@@ -15,7 +15,7 @@ use mechi_core::feature_level;
 use mechi_core::limits::{SLICE_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
 use mechi_core::mvcc::{Mvcc, Restored};
 use mechi_core::outcome::Fatal;
-use mechi_core::store::{Values, entry};
+use mechi_core::store::{Values, Visit, entry};
 use mechi_core::types::record::Record;
 use mechi_core::types::{Index, Revision, Term};
 use mechi_etcd::database::{Bucket, Database, Entries, Seen};
@@ -311,15 +311,15 @@ impl Stored {
 }
 
 impl Values for Stored {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        let mut records = Vec::with_capacity(revisions.len());
-        for at in revisions {
+    fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
+        for (position, at) in revisions.iter().enumerate() {
             let key = schema::Revision { main: at.main, sub: at.sub.into(), tombstone: false }.encode();
             let wire = self.database.get(&self.keys, &key);
-            let wire = wire.map_err(|why| Fatal::EngineLost(format!("read revision {at}: {why}")))?;
-            records.push(wire.as_deref().map(Record::from_wire));
+            if let Some(wire) = wire.map_err(|why| Fatal::EngineLost(format!("read revision {at}: {why}")))? {
+                visit(position, &wire);
+            }
         }
-        Ok(records)
+        Ok(())
     }
 }
 

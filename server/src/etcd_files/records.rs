@@ -6,7 +6,7 @@
 //! by part, and each is checked against its summary.
 
 use super::export::Export;
-use crate::limits::{EXPORT_PART_BYTES, EXPORTS_MAX, STORE_LOAD_RECORDS};
+use crate::limits::{EXPORT_PART_BYTES, EXPORT_PART_RECORDS, EXPORTS_MAX};
 use crate::read::{Reads, View};
 use anyhow::{Result, bail};
 use mechi_core::mvcc::Retained;
@@ -95,8 +95,8 @@ pub struct Records {
 impl Records {
     /// Loads the next part of the records; none at the end.
     fn load(&mut self) -> Result<Vec<Entry>> {
-        // The view expires if the client stops reading for a while. Reopen it: the records are still there unless a
-        // compaction has run meanwhile, which the check below detects.
+        // A compaction ends the view if the client has stopped reading for a while. Reopen it: the compaction may have
+        // spared the remaining records, and the check below detects if it has not.
         if self.view.touch().is_err() {
             self.view = self.reads.views.open(self.view.revision);
         }
@@ -131,7 +131,7 @@ impl Records {
 fn first_part(versions: &[Summary]) -> &[Summary] {
     let mut count = 0;
     let mut bytes = 0;
-    while count < versions.len().min(STORE_LOAD_RECORDS) && bytes < EXPORT_PART_BYTES {
+    while count < versions.len().min(EXPORT_PART_RECORDS) && bytes < EXPORT_PART_BYTES {
         bytes += versions[count].wire_len as usize;
         count += 1;
     }

@@ -34,7 +34,7 @@ pub struct Hooks {
     /// The database.
     pub database: Arc<Database>,
     /// Returns the oldest revision that an open view still needs; it and all newer ones are kept.
-    pub floor: Box<dyn Fn() -> i64 + Send>,
+    pub floor: Box<dyn Fn(i64) -> i64 + Send>,
     /// Returns the revision up to which events were sent to all watchers that are not catching up.
     pub dispatched: Box<dyn Fn() -> i64 + Send>,
     /// Measures the free space of the disks.
@@ -98,8 +98,8 @@ impl Host for Hooks {
         &self.database.store
     }
 
-    fn oldest_view(&self) -> i64 {
-        (self.floor)()
+    fn oldest_view(&self, compact_revision: i64) -> i64 {
+        (self.floor)(compact_revision)
     }
 
     fn dispatched(&self) -> i64 {

@@ -18,9 +18,10 @@ use mechi_core::mvcc::Queue;
 use mechi_core::recovery::restore::{rebuild, restore};
 use mechi_core::snapshot;
 use mechi_core::store::Values;
-use mechi_core::store::catalog::{Catalog, Sizes, Stored};
+use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::in_memory::MemStore;
+use mechi_core::store::reader::Stored;
 use mechi_core::types::KeyRange;
 use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_proto::etcdserverpb as pb;
@@ -72,7 +73,7 @@ fn hooks(disk: &RealDisk, state: Arc<RwLock<State>>, database: Arc<Database>) ->
         state,
         database,
         started: Instant::now(),
-        floor: Box::new(move || floor.load(Ordering::SeqCst)),
+        floor: Box::new(move |_| floor.load(Ordering::SeqCst)),
         dispatched: Box::new(|| i64::MAX),
         free_space: Box::new(move || FreeSpace {
             data: full.load(Ordering::SeqCst).then_some(0),
@@ -190,7 +191,7 @@ fn value(key: u32, bytes: usize) -> Vec<u8> {
 }
 
 fn policy(limit: u64, flush_age: Duration) -> Policy {
-    Policy { budget: MemoryBudget { limit }, flush_age, value_ages: [NEVER; 3], ..Policy::default() }
+    Policy { budget: MemoryBudget { limit }, flush_age, value_ages: [NEVER; 2], ..Policy::default() }
 }
 
 fn open(dir: &Path) -> SledStore {
@@ -337,20 +338,20 @@ fn a_start_loads_no_value_and_a_list_caches_what_it_reads_up_to_the_budget() {
     let kept = kept.restarted(limit, |_| {});
     kept.keeper.sweep();
     assert_eq!(kept.state.read().mvcc.cold_keys(), 400);
-    assert_eq!(kept.list(limit), 400);
+    assert_eq!([kept.list(limit), kept.list(limit)], [400; 2]);
     assert!((limit / 4 * 3..=limit).contains(&kept.resident()), "{}", kept.resident());
     assert_eq!(kept.shown(), whole);
 }
 
 #[test]
 fn large_values_leave_memory_unless_they_are_read() {
-    let policy = Policy { value_ages: [Duration::ZERO, Duration::from_millis(1), NEVER], ..policy(1 << 30, AT_ONCE) };
+    let policy = Policy { value_ages: [Duration::ZERO, NEVER], ..policy(1 << 30, AT_ONCE) };
     let kept = Kept::over(tempfile::tempdir().unwrap(), State::empty(), Catalog::new(SIZES), policy);
     let cold_keys = |kept: &Kept| kept.state.read().mvcc.cold_keys();
     (0..50).for_each(|key| kept.put(key, 4_000));
     kept.until("aging", |kept| cold_keys(kept) == 50);
     assert_eq!(kept.list(1 << 30), 50);
-    // A neighbour that was loaded ahead may have left before the list reached it.
+    assert_eq!(cold_keys(&kept), 50, "the first list caches nothing");
     assert_eq!(kept.list(1 << 30), 50);
     (50..60).for_each(|key| kept.put(key, 4_000));
     kept.until("aging", |kept| kept.state.read().mvcc.queued(Queue::Read) == 50 && cold_keys(kept) == 10);

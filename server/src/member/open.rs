@@ -43,7 +43,7 @@ use mechi_core::apply::state::State;
 use mechi_core::auth::users::Auth;
 use mechi_core::input::Input;
 use mechi_core::keeper::{MemoryBudget, Policy};
-use mechi_core::limits::{FLUSH_AGE_MAX, GRPC_OVERHEAD_BYTES, STORE_SPARE_BYTES};
+use mechi_core::limits::{FLUSH_AGE_MAX, GRPC_OVERHEAD_BYTES, STORE_SPARE_BYTES, WATCH_AHEAD_BYTES_MAX};
 use mechi_core::member::{Member as Core, MemberConfig};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
@@ -62,6 +62,9 @@ use tokio::sync::{mpsc, watch as signals};
 
 /// All reads together may hold up to the memory limit divided by this number.
 const READS_SHARE: u64 = 8;
+
+/// The values that are loaded ahead of lagging watchers may take the memory limit divided by this number.
+const WATCH_AHEAD_SHARE: u64 = 32;
 
 /// sled's caches may take up to the memory limit divided by this number.
 const CACHE_SHARE: u64 = 8;
@@ -241,6 +244,7 @@ impl Parts<'_> {
             fragment_bytes: self.config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES),
             progress_interval_ms: millis(self.config.watch_progress_interval),
             total_bytes_max: response_budget::BUDGET.bytes_max() / WATCH_UNSENT_SHARE,
+            ahead_bytes_max: WATCH_AHEAD_BYTES_MAX.min((self.config.memory_limit / WATCH_AHEAD_SHARE) as usize),
             ..watch::Config::default()
         };
         let header = watch::Header { cluster_id: self.settings.identity.cluster_id, member_id: self.id(), raft_term };
@@ -272,7 +276,7 @@ impl Parts<'_> {
             state: self.state.clone(),
             database: self.database.clone(),
             started: Instant::now(),
-            floor: Box::new(move || views.floor()),
+            floor: Box::new(move |compact_revision| views.floor(compact_revision)),
             dispatched: Box::new(move || watches.dispatched_and_wake()),
             free_space: Box::new(move || space.measure()),
             fatal: self.fatal.clone(),

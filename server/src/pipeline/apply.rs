@@ -178,7 +178,7 @@ impl Worker<Committed> for Applier {
         }
 
         let Some(state) = self.state.try_read() else { return false };
-        (self.has_memory)(&state) && cold_values::of_entries(&state.mvcc, entries, self.answer.member).is_empty()
+        (self.has_memory)(&state) && cold_values::of_entries(&state, entries, self.answer.member).is_empty()
     }
 }
 
@@ -208,7 +208,7 @@ impl Applier {
             let began = Instant::now();
             (self.wait_for_memory)(*memory_wait_left);
             *memory_wait_left = memory_wait_left.saturating_sub(began.elapsed());
-            cold_revisions = cold_values::of_entries(&self.state.read().mvcc, entries, self.answer.member);
+            cold_revisions = cold_values::of_entries(&self.state.read(), entries, self.answer.member);
         }
         let values = Prefetched::new(&*self.values, &cold_revisions).inspect_err(|fatal| (self.fatal)(fatal))?;
 

@@ -1,4 +1,4 @@
-//! Reads at a pinned revision, in bounded memory: single keys, pages and whole lists.
+//! Reads at a pinned revision, in bounded memory: single keys, pages, whole lists, and txns that only read.
 //!
 //! A long list must neither block writes nor exhaust memory. So a read holds the state's lock for one slice of keys at
 //! a time, and its [`View`] keeps the revision readable in between. Evicted values are loaded outside the lock. All
@@ -11,10 +11,18 @@ mod view;
 mod page_cache;
 mod resources;
 mod reader;
+mod ahead;
 mod sort;
+mod plan;
 mod range;
+mod txn;
 
-pub use range::{Kvs, RangeReply};
+#[cfg(test)]
+mod tests;
+
+pub use ahead::ReadAhead;
+pub use plan::{Delivery, Kvs, RangeReply};
 pub use reader::{Chunk, Reader};
 pub use resources::{Reads, list_seat};
+pub use txn::TxnReply;
 pub use view::{View, Views};

@@ -4,15 +4,14 @@
 //! loaded. The index provides it, because it knows the length of every record. The keys at a pinned revision never
 //! change, so the chunks add up to exactly that size.
 
-use super::resources::{Reads, blocking, list_seat};
+use super::resources::{Reads, list_seat};
 use super::view::View;
 use bytes::Bytes;
-use mechi_core::apply::kv::key_record;
+use mechi_core::apply::kv::{key_fields, key_record};
 use mechi_core::limits::SLICE_KEYS_MAX;
-use mechi_core::mvcc::{Item, Totals};
+use mechi_core::mvcc::Item;
 use mechi_core::outcome::Error;
 use mechi_core::types::KeyRange;
-use mechi_core::types::record::Record;
 use std::collections::VecDeque;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -21,10 +20,10 @@ const NO_LEASE: i64 = 0;
 
 /// Reads a long list chunk by chunk at its pinned revision, under the server's byte budget.
 pub struct Reader {
-    reads: Reads,
+    pub(super) reads: Reads,
     framed_bytes: u64,
     keys_only: bool,
-    view: View,
+    pub(super) view: View,
     source: Source,
 }
 
@@ -86,7 +85,8 @@ impl Reader {
     ///
     /// `Compacted` if the view has expired, and `Stopped` if the store has failed.
     pub async fn next(&mut self, target_bytes: usize) -> Result<Option<Chunk>, Error> {
-        let _seat = list_seat(self.reads.queues.as_ref()).await;
+        let queues = self.reads.queues.clone();
+        let _seat = list_seat(queues.as_ref()).await;
         // Other tasks of this thread run between two chunks.
         tokio::task::yield_now().await;
         let budget = self.reads.reserve(target_bytes as u64).await;
@@ -95,11 +95,23 @@ impl Reader {
             Source::Index { rest, .. } => rest.clone(),
             Source::Items(_) => None,
         };
-        let items = self.source.take(&self.reads, &self.view, self.keys_only, target_bytes as u64)?;
+        let items = self.take(target_bytes as u64)?;
         let Some(first) = items.first().cloned() else { return Ok(None) };
 
-        let kvs = self.load(items).await?;
+        let kvs = self.reads.load(items).await?;
         Ok(Some(Chunk { kvs, first, range, _budget: budget }))
+    }
+
+    /// Takes the next versions as the response shows them, without loading values: as many as fit into `target_bytes`
+    /// and into one slice, but at least one unless none is left.
+    pub(super) fn take(&mut self, target_bytes: u64) -> Result<Vec<Item>, Error> {
+        let items = self.source.take(&self.reads, &self.view, self.keys_only, target_bytes)?;
+        Ok(self.shown(items))
+    }
+
+    /// Strips the values, if the list has only keys.
+    fn shown(&self, items: Vec<Item>) -> Vec<Item> {
+        if self.keys_only { items.into_iter().map(|item| without_value(item, NO_LEASE)).collect() } else { items }
     }
 
     /// Undoes the last call of [`Reader::next`], so that the next call reads the key-value of `chunk` again. The chunk
@@ -117,10 +129,10 @@ impl Reader {
         }
     }
 
-    /// Returns all remaining versions of a short list, without loading values or advancing.
+    /// Returns all remaining versions of a short list as the response shows them, without loading values or advancing.
     pub(super) fn peek(&self) -> Result<Vec<Item>, Error> {
         let mut rest = match &self.source {
-            Source::Items(items) => return Ok(items.iter().cloned().collect()),
+            Source::Items(items) => return Ok(self.shown(items.iter().cloned().collect())),
             Source::Index { rest: None, .. } => return Ok(Vec::new()),
             Source::Index { rest, .. } => rest.clone(),
         };
@@ -139,54 +151,32 @@ impl Reader {
             });
             rest = next.map(|from| KeyRange { from, to: range.to });
         }
-        Ok(items)
+        Ok(self.shown(items))
     }
 
     /// Adds up the bytes of the remaining key-values, without loading values or advancing.
     pub(super) async fn measure(&self) -> Result<u64, Error> {
-        match &self.source {
-            Source::Index { rest: Some(range), left } => {
-                let totals = count_range(&self.reads, &self.view, range, *left, self.keys_only).await?;
-                Ok(totals.framed_bytes)
-            }
-            Source::Index { rest: None, .. } => Ok(0),
-            Source::Items(items) => Ok(items.iter().map(|item| self.item_bytes(item)).sum()),
-        }
-    }
+        let (mut rest, mut left) = match &self.source {
+            Source::Index { rest, left } => (rest.clone(), *left),
+            Source::Items(items) => return Ok(items.iter().map(|item| response_bytes(item, self.keys_only)).sum()),
+        };
 
-    /// The bytes that an item takes in this list's response.
-    pub(super) fn item_bytes(&self, item: &Item) -> u64 {
-        response_bytes(item, self.keys_only)
-    }
+        let mut bytes = 0;
+        while left > 0
+            && let Some(range) = rest
+        {
+            let _seat = list_seat(self.reads.queues.as_ref()).await;
+            self.view.touch()?;
+            let next = scan_slice(&self.reads, &self.view, &range, &mut |item| {
+                bytes += response_bytes(&item, self.keys_only);
+                left -= 1;
+                left > 0
+            });
+            rest = next.map(|from| KeyRange { from, to: range.to });
 
-    /// Returns the key-values of `items` in wire form, and charges them to the client.
-    pub(super) async fn load(&self, items: Vec<Item>) -> Result<Vec<Bytes>, Error> {
-        if let Some(queues) = &self.reads.queues {
-            let bytes = |item: &Item| if self.keys_only { item.key().len() as u64 } else { item.wire_len.into() };
-            queues.charge_list(items.iter().map(bytes).sum());
+            tokio::task::yield_now().await;
         }
-
-        if self.keys_only {
-            return Ok(items.iter().map(|item| key_record(item, NO_LEASE).to_bytes()).collect());
-        }
-        if items.iter().all(|item| item.resident) {
-            let mut kvs = Vec::with_capacity(items.len());
-            for item in &items {
-                item.head.touch();
-                kvs.push(item.head.to_bytes());
-            }
-            return Ok(kvs);
-        }
-
-        let reads = self.reads.clone();
-        let turn = self.reads.store_turn().await;
-        blocking(move || {
-            // The blocking thread holds the permit for the store until it has finished, even if the request is
-            // cancelled.
-            let _turn = turn;
-            Ok(reads.records(&items)?.iter().map(Record::to_bytes).collect())
-        })
-        .await
+        Ok(bytes)
     }
 }
 
@@ -232,34 +222,6 @@ impl Source {
     }
 }
 
-/// Counts up to `limit` keys of a range and their bytes in the response, one slice at a time.
-pub(super) async fn count_range(
-    reads: &Reads,
-    view: &View,
-    range: &KeyRange,
-    limit: u64,
-    keys_only: bool,
-) -> Result<Totals, Error> {
-    let mut totals = Totals::default();
-    let mut rest = Some(range.clone());
-    while let Some(range) = rest.take() {
-        let _seat = list_seat(reads.queues.as_ref()).await;
-        view.touch()?;
-
-        let next = scan_slice(reads, view, &range, &mut |item| {
-            totals.keys += 1;
-            totals.framed_bytes += response_bytes(&item, keys_only);
-            totals.keys < limit
-        });
-        if totals.keys < limit {
-            rest = next.map(|from| KeyRange { from, to: range.to });
-        }
-
-        tokio::task::yield_now().await;
-    }
-    Ok(totals)
-}
-
 /// Visits one slice of `range` under the state's lock, while `visit` returns true. Returns the key to continue from.
 pub(super) fn scan_slice(
     reads: &Reads,
@@ -276,6 +238,11 @@ pub(super) fn framed(wire_len: u64) -> u64 {
 }
 
 fn response_bytes(item: &Item, keys_only: bool) -> u64 {
-    let wire_len = if keys_only { key_record(item, NO_LEASE).wire().len() as u64 } else { u64::from(item.wire_len) };
-    framed(wire_len)
+    framed(if keys_only { key_fields(item, NO_LEASE).wire_len() as u64 } else { item.wire_len.into() })
+}
+
+/// An item whose record has no value, and this `lease`.
+pub(super) fn without_value(item: Item, lease: i64) -> Item {
+    let head = key_record(&item, lease);
+    Item { wire_len: head.wire().len() as u32, head, resident: true, ..item }
 }

@@ -5,15 +5,14 @@ use super::page_cache::PageCounts;
 use super::view::Views;
 use crate::admission::fair_queue::{Class, Queues, Seats};
 use crate::limits;
+use bytes::Bytes;
 use mechi_core::apply::state::State;
-use mechi_core::limits::BLOCK_BYTES_MAX;
 use mechi_core::mvcc::Item;
 use mechi_core::outcome::{Error, Fatal};
-use mechi_core::store::Values;
+use mechi_core::store::{Values, Visit};
 use mechi_core::types::Revision;
 use mechi_core::types::record::Record;
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -31,12 +30,13 @@ pub struct Reads {
     /// One permit for each KiB that reads may hold.
     budget: Arc<Semaphore>,
     budget_kib: u32,
+    /// One permit for each KiB that lists may load ahead. They hold these while their clients read, so nobody waits for
+    /// them.
+    pub(super) ahead_budget: Arc<Semaphore>,
     /// Bounds concurrent store reads: each one occupies a thread and memory in the store.
     store_reads: Arc<Semaphore>,
     /// Loaded values are cached only while the records in memory take fewer bytes than this.
     cache_bytes: Arc<AtomicU64>,
-    /// Whether even a short list is read chunk by chunk. It is set only in the clone that serves one request.
-    pub(super) is_lazy: bool,
     /// The fair queues of the requesting client. They are set only in the clone that serves one request.
     pub(super) queues: Option<Arc<Queues>>,
     /// Stops the member when the store fails during a read.
@@ -63,9 +63,9 @@ impl Reads {
             pages: Arc::default(),
             budget: Arc::new(Semaphore::new(budget_kib as usize)),
             budget_kib,
+            ahead_budget: Arc::new(Semaphore::new(budget_kib as usize / 2)),
             store_reads: Arc::new(Semaphore::new(limits::STORE_READS_MAX)),
             cache_bytes: Arc::default(),
-            is_lazy: false,
             queues: None,
             fatal,
         }
@@ -87,30 +87,25 @@ impl Reads {
         self.cache_bytes.store(bytes, Relaxed);
     }
 
-    /// Caches records that a read has loaded. This takes the state's write lock, so call it only on a thread that may
-    /// block.
-    pub fn admit(&self, records: Vec<(Revision, Record)>) {
-        for batch in records.chunks(limits::STORE_LOAD_RECORDS) {
-            if !self.has_cache_room() {
-                break;
-            }
-            self.state.write().mvcc.admit(batch.iter().cloned(), self.cache_bytes.load(Relaxed));
-        }
-    }
-
-    fn has_cache_room(&self) -> bool {
-        self.state.read().mvcc.resident_bytes() + (BLOCK_BYTES_MAX as u64) < self.cache_bytes.load(Relaxed)
-    }
-
     /// Waits until `bytes` of the budget are free, and takes them. A read that exceeds the budget takes all of it.
     pub async fn reserve(&self, bytes: u64) -> OwnedSemaphorePermit {
         let kib = u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX).clamp(1, self.budget_kib);
         self.budget.clone().acquire_many_owned(kib).await.expect("the budget is never closed")
     }
 
-    /// Waits for a turn to read the store on a blocking thread.
-    pub async fn store_turn(&self) -> OwnedSemaphorePermit {
-        self.store_reads.clone().acquire_owned().await.expect("it is never closed")
+    /// Runs `work` on a blocking thread, once it is its turn to read the store.
+    pub(super) async fn in_turn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = self.store_reads.clone().acquire_owned().await.expect("it is never closed");
+        let reads = self.clone();
+        blocking(move || {
+            // The thread holds the turn until it has finished, even if the request is cancelled.
+            let _turn = turn;
+            work(&reads)
+        })
+        .await
     }
 
     /// Stops the member, because the store has failed or answered wrongly.
@@ -118,67 +113,75 @@ impl Reads {
         (self.fatal)(&fatal);
     }
 
-    /// The whole records of `items`, in their order; a failing store stops the member.
-    pub(super) fn records(&self, items: &[Item]) -> Result<Vec<Record>, Error> {
-        let evicted = items.iter().filter(|item| !item.resident).map(|item| item.mod_revision);
-        let loaded = self.load(evicted.collect()).map_err(|fatal| {
-            self.fail(fatal);
-            Error::Stopped
-        })?;
-
-        let mut records = Vec::with_capacity(items.len());
-        for item in items {
-            let record = if item.resident { item.head.clone() } else { loaded[&item.mod_revision].clone() };
-            record.touch();
-            records.push(record);
-        }
-        Ok(records)
-    }
-
-    /// Loads records from the store, and caches them.
-    fn load(&self, mut lacking: BTreeSet<Revision>) -> Result<BTreeMap<Revision, Record>, Fatal> {
-        let mut loaded = BTreeMap::new();
-        let is_list = lacking.len() > 1;
-        if is_list {
-            self.values.read_ahead(&Vec::from_iter(lacking.iter().copied()));
-            loaded = self.load_with_neighbours(&mut lacking)?;
+    /// Returns the key-values of `items` in wire form, and charges them to the client.
+    pub(super) async fn load(&self, items: Vec<Item>) -> Result<Vec<Bytes>, Error> {
+        self.charge(&items);
+        if items.iter().all(|item| item.resident) {
+            return Ok(kvs(&items, Bytes::new()));
         }
 
-        let lacking = Vec::from_iter(lacking);
-        let records = self.values.load_all(&lacking)?;
-        debug_assert_eq!(records.len(), lacking.len(), "the store returns every record, or fails");
-
-        let rest: Vec<_> = lacking.iter().copied().zip(records).collect();
-        loaded.extend(rest.iter().cloned());
-        self.admit(rest);
-        Ok(loaded)
+        self.in_turn(move |reads| {
+            let mut cold = Vec::new();
+            reads.load_cold(&items, &mut cold)?;
+            Ok(kvs(&items, cold.into()))
+        })
+        .await
     }
 
-    /// Loads and caches whole frames while the cache has room. Returns the wanted records that it has found, and
-    /// removes their revisions from `lacking`.
+    /// Counts `items` towards the rate of the client's lists.
+    pub(super) fn charge(&self, items: &[Item]) {
+        if let Some(queues) = &self.queues {
+            queues.charge_list(items.iter().map(|item| u64::from(item.wire_len)).sum());
+        }
+    }
+
+    /// Fills `cold` with the records of those `items` that are not in memory, one after the other. It blocks.
     ///
-    /// A list is ordered by key, but the database stores records by revision. Without this, a list would read the same
-    /// frame again for each of its records.
-    fn load_with_neighbours(&self, lacking: &mut BTreeSet<Revision>) -> Result<BTreeMap<Revision, Record>, Fatal> {
-        let mut loaded = BTreeMap::new();
-        while let Some(&first) = lacking.first()
-            && self.has_cache_room()
-        {
-            let neighbours = self.values.neighbours(first)?;
-            for (revision, record) in &neighbours {
-                if lacking.remove(revision) {
-                    loaded.insert(*revision, record.clone());
-                }
-            }
-            self.admit(neighbours);
+    /// It caches a record whose stub was touched before. So a list that nobody repeats leaves nothing in memory.
+    pub(super) fn load_cold(&self, items: &[Item], cold: &mut Vec<u8>) -> Result<(), Error> {
+        let items: Vec<&Item> = items.iter().filter(|item| !item.resident).collect();
+        let mut offsets = vec![0];
+        for item in &items {
+            offsets.push(offsets[offsets.len() - 1] + item.wire_len as usize);
+        }
+        let place = |position: usize| offsets[position]..offsets[position + 1];
 
-            // A store may return no neighbours, and asking again would not help.
-            if lacking.contains(&first) {
+        cold.resize(offsets[items.len()], 0);
+        self.visit(&items, &mut |position, wire| cold[place(position)].copy_from_slice(wire))?;
+
+        let read_again: Vec<usize> = (0..items.len()).filter(|position| items[*position].head.touch()).collect();
+        for batch in read_again.chunks(limits::CACHED_RECORDS_PER_LOCK) {
+            let cache_bytes = self.cache_bytes.load(Relaxed);
+            if self.state.read().mvcc.resident_bytes() + place(batch[0]).len() as u64 > cache_bytes {
                 break;
             }
+            let record = |position: &usize| (items[*position].mod_revision, Record::from_wire(&cold[place(*position)]));
+            let records: Vec<_> = batch.iter().map(record).collect();
+            self.state.write().mvcc.admit(records, cache_bytes);
         }
-        Ok(loaded)
+        Ok(())
     }
+
+    /// Visits the records of `items` in the store, in any order. It blocks. A failing store stops the member.
+    pub(super) fn visit(&self, items: &[&Item], visit: Visit<'_>) -> Result<(), Error> {
+        let revisions: Vec<Revision> = items.iter().map(|item| item.mod_revision).collect();
+        self.values.visit_all(&revisions, visit).map_err(|fatal| {
+            self.fail(fatal);
+            Error::Stopped
+        })
+    }
+}
+
+/// The key-values of `items` in wire form. `cold` has those that are not in memory, as [`Reads::load_cold`] fills it.
+pub(super) fn kvs(items: &[Item], mut cold: Bytes) -> Vec<Bytes> {
+    let kv = |item: &Item| {
+        if !item.resident {
+            return cold.split_to(item.wire_len as usize);
+        }
+        item.head.touch();
+        item.head.to_bytes()
+    };
+    items.iter().map(kv).collect()
 }
 
 /// Waits for a *seat*, a slot in the client's fair queue that allows reading one slice of a list. Take the seat before

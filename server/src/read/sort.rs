@@ -1,61 +1,76 @@
-//! Sorts the keys of a range as etcd does. All sorts are stable, so ties stay in ascending key order in both
-//! directions.
+//! Sorts the keys of a range by their values, as etcd does. Ties stay in ascending key order in both directions.
 
+use super::reader::without_value;
 use super::resources::{Reads, blocking};
-use mechi_core::apply::kv::key_record;
+use mechi_core::apply::kv::{self, Order};
 use mechi_core::mvcc::Item;
 use mechi_core::outcome::Error;
-use mechi_core::types::record::Record;
+use mechi_core::types::record::{Fields, Record};
 use mechi_proto::etcdserverpb::RangeRequest;
-use mechi_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use std::cmp::Ordering;
 
-/// Sorts by key, version or revision. The index contains these fields, so no value has to be loaded.
-pub(super) fn by_metadata(request: &RangeRequest, items: &mut [Item]) {
-    let order = request.sort_order();
-    items.sort_by(|a, b| {
-        let ascending = match request.sort_target() {
-            SortTarget::Key => a.key().cmp(b.key()),
-            SortTarget::Version => a.version.cmp(&b.version),
-            SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-            // The braces copy the fields, which are packed and cannot be borrowed.
-            SortTarget::Mod => { a.mod_revision.main }.cmp(&{ b.mod_revision.main }),
-            SortTarget::Value => Ordering::Equal,
-        };
-        directed(ascending, order)
-    });
-}
-
-/// Loads the values, and sorts by them. If the request asks for keys only, the values are then stripped from the
-/// returned items.
+/// Sorts `items`, which are in key order, and returns as many as the limit allows and one more. If the request asks for
+/// keys only, the values are stripped from them.
 pub(super) async fn by_value(reads: Reads, request: &RangeRequest, items: Vec<Item>) -> Result<Vec<Item>, Error> {
-    let order = request.sort_order();
+    let count = usize::try_from(kv::limit(request).saturating_add(1)).unwrap_or(usize::MAX);
+    let mut first = First { order: Order::of(request), count, records: Vec::new(), last_kept: None };
     let keys_only = request.keys_only;
 
     blocking(move || {
-        let records = reads.records(&items)?;
-        let mut pairs: Vec<_> = records.into_iter().zip(items).collect();
-        pairs.sort_by(|(a, _), (b, _)| directed(value(a).cmp(value(b)), order));
+        let (resident, cold): (Vec<usize>, Vec<usize>) = (0..items.len()).partition(|at| items[*at].resident);
+        for at in resident {
+            first.offer(at, items[at].head.wire(), || items[at].head.clone());
+        }
+        let cold_items: Vec<&Item> = cold.iter().map(|at| &items[*at]).collect();
+        reads
+            .visit(&cold_items, &mut |position, wire| first.offer(cold[position], wire, || Record::from_wire(wire)))?;
+        first.trim();
 
-        let sorted =
-            pairs.into_iter().map(|(record, item)| if keys_only { key_with_lease(&record, item) } else { item });
-        Ok(sorted.collect())
+        // etcd normally omits the lease from a response with keys only, but includes it after a sort by value.
+        let shown = |(at, record): (usize, Record)| {
+            let lease = record.fields().map_or(0, |fields| fields.lease);
+            if keys_only { without_value(items[at].clone(), lease) } else { items[at].clone() }
+        };
+        Ok(first.records.into_iter().map(shown).collect())
     })
     .await
 }
 
-fn directed(ascending: Ordering, order: SortOrder) -> Ordering {
-    if order == SortOrder::Descend { ascending.reverse() } else { ascending }
+/// The first `count` of the records offered so far, each with its position in key order. It holds at most twice as many.
+struct First {
+    order: Order,
+    count: usize,
+    records: Vec<(usize, Record)>,
+    /// The last record that a trim has kept, once there are enough.
+    last_kept: Option<(usize, Record)>,
 }
 
-fn value(record: &Record) -> &[u8] {
-    record.fields().map(|fields| fields.value).unwrap_or_default()
+impl First {
+    fn offer(&mut self, at: usize, wire: &[u8], record: impl FnOnce() -> Record) {
+        if let Some((last_at, last)) = &self.last_kept
+            && compare(self.order, (at, wire), (*last_at, last.wire())).is_gt()
+        {
+            return;
+        }
+
+        self.records.push((at, record()));
+        if self.records.len() / 2 >= self.count {
+            self.trim();
+            self.last_kept = self.records.last().cloned();
+        }
+    }
+
+    fn trim(&mut self) {
+        self.records.sort_by(|(a_at, a), (b_at, b)| compare(self.order, (*a_at, a.wire()), (*b_at, b.wire())));
+        self.records.truncate(self.count);
+    }
 }
 
-/// Strips the value from an item, but keeps its lease. etcd normally omits the lease from a keys-only response, but
-/// includes it after a sort by value.
-fn key_with_lease(record: &Record, item: Item) -> Item {
-    let lease = record.fields().map_or(0, |fields| fields.lease);
-    let head = key_record(&item, lease);
-    Item { wire_len: head.wire().len() as u32, head, resident: true, ..item }
+fn compare(order: Order, (a_at, a): (usize, &[u8]), (b_at, b): (usize, &[u8])) -> Ordering {
+    order.directed(value(a).cmp(value(b))).then(a_at.cmp(&b_at))
+}
+
+/// The value of a record in wire form.
+pub(super) fn value(wire: &[u8]) -> &[u8] {
+    Fields::decode(wire).unwrap_or_default().value
 }

@@ -1,8 +1,8 @@
 //! Pins the revisions of open reads against compaction.
 //!
 //! A compaction takes effect at once for new reads, but the keeper removes no version that an open view needs. A client
-//! that stops reading would keep the history for ever, so an idle view expires. A reader therefore calls
-//! [`View::touch`] before each slice, and fails if its view is gone.
+//! that stops reading would keep the history for ever, so an idle view expires once a compaction has passed it. A
+//! reader therefore calls [`View::touch`] before each slice, and fails if its view is gone.
 
 use mechi_core::outcome::Error;
 use parking_lot::Mutex;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A view expires when its client has not read from it for this long.
+/// A view is idle when its client has not read from it for this long.
 const VIEW_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The revisions that open reads are pinned to.
@@ -42,13 +42,14 @@ impl Views {
         View { views: self.clone(), id, revision }
     }
 
-    /// Expires the idle views, and returns the oldest pinned revision, or `i64::MAX` if there is none.
+    /// Expires the idle views below `compact_revision`, and returns the oldest pinned revision, or `i64::MAX` if there
+    /// is none.
     ///
     /// Call it under the state's write lock.
-    pub fn floor(&self) -> i64 {
+    pub fn floor(&self, compact_revision: i64) -> i64 {
         let mut pins = self.pins.lock();
         let now = Instant::now();
-        pins.open.retain(|_, pin| now.duration_since(pin.touched_at) < VIEW_IDLE_MAX);
+        pins.open.retain(|_, pin| pin.revision >= compact_revision || now - pin.touched_at < VIEW_IDLE_MAX);
 
         pins.open.values().map(|pin| pin.revision).min().unwrap_or(i64::MAX)
     }
@@ -80,5 +81,20 @@ impl View {
 impl Drop for View {
     fn drop(&mut self) {
         self.views.pins.lock().open.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_view_ends_only_when_a_compaction_needs_it() {
+        let views = Arc::new(Views::default());
+        let (idle, busy) = (views.open(5), views.open(6));
+        views.pins.lock().open.get_mut(&idle.id).unwrap().touched_at -= VIEW_IDLE_MAX;
+
+        assert_eq!([views.floor(-1), views.floor(5), views.floor(7)], [5, 5, 6]);
+        assert_eq!([idle.touch(), busy.touch()], [Err(Error::Compacted), Ok(())]);
     }
 }

@@ -43,7 +43,7 @@ use tokio::sync::{mpsc, oneshot};
 use worker::Worker;
 
 /// Locks the state, and calls the given function with the keys, the users and the member's current term.
-pub type Source = Box<dyn Fn(&mut dyn FnMut(&Mvcc, &Auth, u64)) + Send>;
+pub type Source = Box<dyn Fn(&mut dyn FnMut(&Mvcc, &Auth, u64)) + Send + Sync>;
 
 /// Loads the values that were evicted from memory.
 pub type SharedValues = Arc<dyn Values + Send + Sync>;

@@ -22,7 +22,7 @@ pub(super) struct Worker {
     shared: Arc<Shared>,
     hub: WatchHub,
     header: Header,
-    source: Source,
+    source: Arc<Source>,
     values: SharedValues,
     deliver: Deliver,
     streams: BTreeMap<StreamId, OpenStream>,
@@ -46,7 +46,7 @@ impl Worker {
         values: SharedValues,
         deliver: Deliver,
     ) -> Self {
-        Self { shared, hub, header, source, values, deliver, streams: BTreeMap::new() }
+        Self { shared, hub, header, source: Arc::new(source), values, deliver, streams: BTreeMap::new() }
     }
 
     /// Serves until the member stops or the hub fails, and then ends all streams.
@@ -297,7 +297,7 @@ impl Worker {
     ///
     /// The values for watchers that are up to date are read on this thread. History for lagging watchers is read on
     /// another thread, so that it does not delay the others.
-    fn load(&mut self, load: Load) -> Result<(), Fatal> {
+    fn load(&mut self, mut load: Load) -> Result<(), Fatal> {
         if !load.is_history {
             self.hub.feed(Input::Loaded(load.run(&*self.values)?));
             return Ok(());
@@ -305,7 +305,13 @@ impl Worker {
 
         let shared = Arc::clone(&self.shared);
         let values = Arc::clone(&self.values);
+        let source = Arc::clone(&self.source);
         let run = move || {
+            let mut looks_ahead = true;
+            while looks_ahead {
+                source(&mut |mvcc, _, _| looks_ahead = load.look_ahead(mvcc));
+            }
+
             let loaded = load.run(&*values);
             let mut inbox = shared.inbox.lock();
             inbox.loaded = Some(loaded);

@@ -7,9 +7,6 @@ use mechi_proto::etcdserverpb as pb;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-/// The places where a read and a write hang.
-const SITES: &[&str] = &["engine_read", "engine_write"];
-
 /// More than the smallest memory limit leaves in memory.
 const KEYS: usize = 64;
 
@@ -35,7 +32,8 @@ async fn a_store_that_hangs_is_opened_again_in_the_same_process_and_rebuilt_only
     let first = std::fs::File::open(&database).expect("opens");
     let inode = first.metadata().expect("is open").ino();
 
-    for (site, lost) in SITES.iter().zip(1..) {
+    let site = "engine_write";
+    for lost in 1..=2 {
         let began = Instant::now();
         set(server, site, "1*sleep(3600000)");
         let opened = || server.log().matches("opened the data directory").count();
@@ -81,16 +79,20 @@ async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_w
     let mut lagging = Watching::on(&mut client, from(old)).await;
     let (mut reader, range) =
         (client.clone(), pb::RangeRequest { key: "key".into(), revision: old, ..Default::default() });
+    let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range.clone())) }];
+    let mut txn_reader = client.clone();
+    let txn = tokio::spawn(async move { txn_reader.kv.txn(pb::TxnRequest { success, ..Default::default() }).await });
     let read = tokio::spawn(async move { reader.kv.range(range).await });
     let mut current = Watching::on(&mut client, from(cached)).await;
     let put = pb::PutRequest { key: "key".into(), value: "new".into(), prev_kv: true, ..Default::default() };
     assert_eq!(client.kv.put(put).await.expect("writes").into_inner().prev_kv.expect("it was there").value, "cached");
     assert_eq!(client.get("key").await.expect("reads").kvs[0].value, "new");
     current.events(2).await;
-    assert!(!read.is_finished());
+    assert!(!read.is_finished() && !txn.is_finished());
 
     set(server, "engine_read", "off");
     assert!(read.await.expect("no panic").expect("reads").get_ref().kvs[0].value == vec![1; VALUE_BYTES]);
+    assert!(prost::Message::encoded_len(txn.await.expect("no panic").expect("reads").get_ref()) > VALUE_BYTES);
     lagging.events(3).await;
     server.stop().expect("it stops");
     server.never_logged("is lost");

@@ -227,12 +227,48 @@ async fn a_client_that_reads_gets_the_same_responses_beside_its_own_unread_strea
             assert!(joined == wanted, "{request:?}");
         }
 
-        let read = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get())) };
-        let txn = pb::TxnRequest { success: vec![read], ..Default::default() };
-        let done: Vec<pb::TxnResponse> = read_messages(call(&send, "KV/Txn", &txn).await).await;
-        assert!(done[0].encoded_len() > LARGE_BYTES);
+        // A txn with all of them, between two ranges without a key.
+        let none = || [pb::RangeRequest { key: "none".into(), ..Default::default() }];
+        let requests = [&none()[..], &ranges(), &none()].concat();
+        let read = |range| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) };
+        let txn = pb::TxnRequest { success: requests.iter().cloned().map(read).collect(), ..Default::default() };
+        let done = client.kv.txn(txn.clone()).await.expect("reads").into_inner();
+        assert!(read_messages::<pb::TxnResponse>(call(&send, "KV/Txn", &txn).await).await == [done.clone()]);
+
+        assert_eq!(done.responses.len(), requests.len());
+        for (request, op) in requests.into_iter().zip(done.responses) {
+            let mut wanted = client.kv.range(request.clone()).await.expect("reads").into_inner();
+            wanted.header = Some(pb::ResponseHeader { revision: revision(wanted.header), ..Default::default() });
+            assert!(op.response == Some(pb::response_op::Response::ResponseRange(wanted)), "{request:?}");
+        }
         assert!(unsent_mib(&server) < BUDGET_MIB / 2, "the unread streams keep to their connection's share");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_that_fills_its_window_exactly_gets_its_trailers() {
+    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+    fill_large(&server).await;
+    let bytes = wire::frame(&server.client().await.get("large/00").await.expect("reads").encode_to_vec(), false).len();
+
+    // Unread lists take the connection's share of the budget, so the range is sent as its window allows.
+    let send = connect(&server, bytes as u32).await;
+    let large = pb::RangeRequest { range_end: "large0".into(), ..get() };
+    let mut unread = Vec::new();
+    for _ in 0..10 {
+        unread.push(call(&send, "KV/Range", &large).await.await.expect("each one begins"));
+    }
+
+    let mut body = call(&send, "KV/Range", &get()).await.await.expect("responds").into_body();
+    let read = async {
+        let mut received = 0;
+        while let Some(data) = body.data().await {
+            received += data.expect("is not reset").len();
+        }
+        received
+    };
+    assert_eq!(tokio::time::timeout(SOON, read).await.expect("it ends without more room"), bytes);
+    assert_eq!(body.trailers().await.expect("is not reset").expect("has trailers")["grpc-status"], "0");
 }
 
 /// Watches `prefix` on a connection with large windows, which nothing polls afterwards. Returns the client's port, and

@@ -1,100 +1,107 @@
-//! Finds the *cold* values of a request: those that it may read, and that are not in memory.
+//! Finds the *cold* values of committed entries: those that applying them reads, and that are not in memory.
 //!
-//! A load from the database under the lock on the state would make every other request wait. So the server loads the
-//! cold values first, and locks the state afterwards.
+//! A load from the database under the lock on the state would make every read wait. So the server loads the cold values
+//! first, and locks the state afterwards.
 //!
-//! The search is only a prediction, and is bounded. A value that it misses is loaded under the lock, which is slower
-//! but gives the same result.
+//! The search predicts from the state before the entries. A value that it misses, as when an earlier command makes a
+//! txn take its other branch, is loaded under the lock, which gives the same result.
 
+use super::state::State;
+use super::{evaluate, kv};
+use crate::auth::{Caller, permit};
 use crate::command;
-use crate::limits::{PREFETCH_BYTES_MAX, PREFETCH_KEYS_MAX};
-use crate::mvcc::Mvcc;
+use crate::limits::PREFETCH_COMPARED_BYTES_MAX;
+use crate::mvcc::Item;
 use crate::types::entry::{Entry, EntryKind};
 use crate::types::{KeyRange, Revision};
 use bytes::Bytes;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
-use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 
-/// The cold values that applying `entries` on `member` may read.
+/// The cold values that applying `entries` on `member` reads.
 ///
 /// If the newest values of all keys are in memory, this does not even decode the entries, and so misses their reads at
 /// old revisions.
-pub fn of_entries(mvcc: &Mvcc, entries: &[Entry], member: u64) -> Vec<Revision> {
-    if mvcc.cold_keys() == 0 {
+pub fn of_entries(state: &State, entries: &[Entry], member: u64) -> Vec<Revision> {
+    if state.mvcc.cold_keys() == 0 {
         return Vec::new();
     }
 
-    let mut search = Search::new(mvcc);
+    let mut search = Search { state, responds_to_client: false, cold: Vec::new(), compared_bytes: 0 };
     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
         // Apply deals with an entry that is empty or malformed.
         let Ok(batch) = command::decode(&entry.data) else { continue };
         search.responds_to_client = batch.member == member;
 
         for command in &batch.commands {
-            match &command.request {
-                Some(Request::Put(put)) => search.visit_put(put),
-                Some(Request::DeleteRange(delete)) => search.visit_delete(delete),
-                Some(Request::Txn(txn)) => search.visit_txn(txn),
-                _ => {}
+            let Some(request) = &command.request else { continue };
+            let found_before = search.cold.len();
+            search.visit(request);
+
+            // A user who may not read the values must not be able to fill the memory with them.
+            let has_found = search.cold.len() > found_before;
+            if has_found && permit(&state.auth, &state.leases, Caller::of(command), request).is_err() {
+                search.cold.truncate(found_before);
             }
         }
     }
     search.cold
 }
 
-/// The cold values that either branch of a txn may read.
-pub fn of_txn(mvcc: &Mvcc, txn: &pb::TxnRequest) -> Vec<Revision> {
-    let mut search = Search::new(mvcc);
-    search.visit_txn(txn);
-    search.cold
-}
-
 struct Search<'a> {
-    mvcc: &'a Mvcc,
+    state: &'a State,
     /// Whether this member responds to the client. If not, apply skips the reads that only the response needs.
     responds_to_client: bool,
-    /// The revisions of the cold values found so far, and the sum of their sizes.
+    /// The revisions of the cold values found so far.
     cold: Vec<Revision>,
-    cold_bytes: u64,
-    keys_visited: usize,
+    /// The size of those that only compares need. The responses hold the others in memory anyway.
+    compared_bytes: u64,
 }
 
-impl<'a> Search<'a> {
-    fn new(mvcc: &'a Mvcc) -> Self {
-        Self { mvcc, responds_to_client: true, cold: Vec::new(), cold_bytes: 0, keys_visited: 0 }
+impl Search<'_> {
+    fn visit(&mut self, request: &Request) {
+        match request {
+            Request::Put(put) => self.visit_put(put),
+            Request::DeleteRange(delete) => self.visit_delete(delete),
+            Request::Txn(txn) => self.visit_txn(txn),
+            _ => {}
+        }
     }
 
     fn visit_put(&mut self, put: &pb::PutRequest) {
-        let returns_previous = put.prev_kv && self.responds_to_client;
-        if put.ignore_value || returns_previous {
-            self.add_newest(&put.key, &Bytes::new());
+        if put.ignore_value || (put.prev_kv && self.responds_to_client) {
+            self.add_newest(&put.key, &Bytes::new(), u64::MAX);
         }
     }
 
     fn visit_delete(&mut self, delete: &pb::DeleteRangeRequest) {
         if delete.prev_kv && self.responds_to_client {
-            self.add_newest(&delete.key, &delete.range_end);
+            self.add_newest(&delete.key, &delete.range_end, u64::MAX);
         }
     }
 
     fn visit_range(&mut self, range: &pb::RangeRequest) {
-        let returns_values = !range.count_only && !range.keys_only;
-        if returns_values && self.responds_to_client {
-            self.add(&range.key, &range.range_end, range.revision, range.limit);
+        if self.responds_to_client
+            && let Ok(at) = self.state.mvcc.readable(range.revision)
+        {
+            let items = kv::versions_read(&self.state.mvcc, range, at);
+            self.cold.extend(items.iter().filter(|item| !item.resident).map(|item| item.mod_revision));
         }
     }
 
     fn visit_txn(&mut self, txn: &pb::TxnRequest) {
-        for compare in &txn.compare {
-            if compare.target() == CompareTarget::Value {
-                self.add_newest(&compare.key, &compare.range_end);
+        let mut may_fail = true;
+        if evaluate::holds_but_for_values(&self.state.mvcc, &self.state.leases, &txn.compare) {
+            may_fail = false;
+            for compare in txn.compare.iter().filter(|compare| evaluate::is_of_values(compare)) {
+                let room = PREFETCH_COMPARED_BYTES_MAX.saturating_sub(self.compared_bytes);
+                self.compared_bytes += self.add_newest(&compare.key, &compare.range_end, room);
+                may_fail = true;
             }
+            self.visit_branch(&txn.success);
         }
-
-        self.visit_branch(&txn.success);
-        if !self.is_guarded_write_that_holds(txn) {
+        if may_fail {
             self.visit_branch(&txn.failure);
         }
     }
@@ -111,55 +118,17 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether `txn` is Kubernetes' guarded write, and its guard holds now.
-    ///
-    /// Such a txn compares one key's mod revision, and reads that key if the compare fails. If the compare holds now,
-    /// it can fail in apply only because another command writes the key first. That write leaves the new value in
-    /// memory, so the read needs no load in either case.
-    fn is_guarded_write_that_holds(&self, txn: &pb::TxnRequest) -> bool {
-        let [guard] = &txn.compare[..] else { return false };
-        let [pb::RequestOp { request: Some(Op::RequestRange(get)) }] = &txn.failure[..] else { return false };
-        let Some(TargetUnion::ModRevision(expected)) = guard.target_union else { return false };
-
-        let guards_one_key = guard.target == i32::from(CompareTarget::Mod)
-            && guard.result == i32::from(CompareResult::Equal)
-            && guard.range_end.is_empty();
-        let gets_that_key = get.key == guard.key && get.range_end.is_empty() && get.revision == 0;
-        if !guards_one_key || !gets_that_key {
-            return false;
-        }
-
-        self.mvcc.get(&get.key, i64::MAX).is_some_and(|item| item.mod_revision.main == expected)
-    }
-
-    /// Adds the cold values of a whole range at the newest revision.
-    fn add_newest(&mut self, key: &Bytes, range_end: &Bytes) {
-        let newest_revision = 0;
-        let no_limit = 0;
-        self.add(key, range_end, newest_revision, no_limit);
-    }
-
-    /// Adds the cold values among the first `limit` keys of a range at `revision`. As in a request, a `limit` of 0
-    /// means no limit, and a `revision` of 0 means the newest revision.
-    fn add(&mut self, key: &Bytes, range_end: &Bytes, revision: i64, limit: i64) {
-        let Ok(at) = self.mvcc.readable(revision) else { return };
-        if self.mvcc.cold_keys() == 0 && at == self.mvcc.revision() {
-            return;
-        }
-
-        let mut keys_of_range = 0;
-        self.mvcc.scan(&KeyRange::new(key, range_end), at, &mut |item| {
-            if self.keys_visited >= PREFETCH_KEYS_MAX || self.cold_bytes >= PREFETCH_BYTES_MAX {
-                return false;
-            }
-
-            if !item.resident {
+    /// Adds the cold values of a range at the newest revision, until they reach `bytes_max`. Returns their size.
+    fn add_newest(&mut self, key: &Bytes, range_end: &Bytes, bytes_max: u64) -> u64 {
+        let mvcc = &self.state.mvcc;
+        let mut bytes = 0;
+        mvcc.scan(&KeyRange::new(key, range_end), mvcc.revision(), &mut |item: Item| {
+            if !item.resident && bytes < bytes_max {
                 self.cold.push(item.mod_revision);
-                self.cold_bytes += u64::from(item.wire_len);
+                bytes += u64::from(item.wire_len);
             }
-            self.keys_visited += 1;
-            keys_of_range += 1;
-            limit <= 0 || keys_of_range < limit
+            bytes < bytes_max
         });
+        bytes
     }
 }

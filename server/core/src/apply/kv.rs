@@ -83,30 +83,63 @@ pub fn select(
         return Ok(Ok(Selection { count: count_keys(mvcc, &keys, at, current_revision), ..Selection::default() }));
     }
 
-    // A scan that may stop at the limit fetches one key more, which shows whether the limit cuts anything off.
     let order = Order::of(request);
-    let limit = match usize::try_from(request.limit) {
-        Ok(limit) if limit > 0 => limit,
-        _ => usize::MAX,
-    };
-    let stops_at_limit = order.limits_first && !has_filters(request);
-    let fetch_max = if stops_at_limit { limit.saturating_add(1) } else { usize::MAX };
-
-    let mut items = Vec::new();
-    mvcc.scan(&keys, at, &mut |item| {
-        items.push(item);
-        items.len() < fetch_max
-    });
-    let has_all_keys = items.len() < fetch_max;
+    let mut items = fetch(mvcc, request, at);
+    let has_all_keys = (items.len() as u64) < fetch_limit(request);
     let count = if has_all_keys { items.len() as i64 } else { count_keys(mvcc, &keys, at, current_revision) };
 
     items.retain(|item| passes_filters(request, item));
     order.sort(&mut items, values)?;
-    let more = items.len() > limit;
-    items.truncate(limit);
+    let more = truncate(request, &mut items);
 
     let records = items.iter().map(|item| response_record(request, item, values)).collect::<Result<_, _>>()?;
     Ok(Ok(Selection { records, count, more }))
+}
+
+/// The versions whose values [`select`] reads at revision `at`.
+pub(super) fn versions_read(mvcc: &Mvcc, request: &pb::RangeRequest, at: i64) -> Vec<Item> {
+    let order = Order::of(request);
+    if request.count_only || (request.keys_only && !order.is_by_value()) {
+        return Vec::new();
+    }
+
+    let mut items = fetch(mvcc, request, at);
+    items.retain(|item| passes_filters(request, item));
+    if !order.is_by_value() {
+        order.sort_by_metadata(&mut items);
+        truncate(request, &mut items);
+    }
+    items
+}
+
+/// The versions of a range that are then filtered and sorted.
+fn fetch(mvcc: &Mvcc, request: &pb::RangeRequest, at: i64) -> Vec<Item> {
+    let fetch_limit = fetch_limit(request);
+    let mut items = Vec::new();
+    mvcc.scan(&KeyRange::new(&request.key, &request.range_end), at, &mut |item| {
+        items.push(item);
+        (items.len() as u64) < fetch_limit
+    });
+    items
+}
+
+/// The most keys in the response to a range.
+pub fn limit(request: &pb::RangeRequest) -> u64 {
+    if request.limit > 0 { request.limit as u64 } else { u64::MAX }
+}
+
+/// The most keys that a range fetches before it filters and sorts them. One key beyond the limit shows whether the
+/// limit cuts anything off.
+pub fn fetch_limit(request: &pb::RangeRequest) -> u64 {
+    let stops_at_limit = Order::of(request).limits_first && !has_filters(request);
+    if stops_at_limit { limit(request).saturating_add(1) } else { u64::MAX }
+}
+
+/// Cuts `items` down to the limit of a range. Returns whether that has removed any.
+pub fn truncate(request: &pb::RangeRequest, items: &mut Vec<Item>) -> bool {
+    let count = items.len();
+    items.truncate(usize::try_from(limit(request)).unwrap_or(usize::MAX));
+    items.len() < count
 }
 
 /// Counts the keys of a range at revision `at`.
@@ -116,13 +149,8 @@ fn count_keys(mvcc: &Mvcc, keys: &KeyRange, at: i64, current_revision: i64) -> i
         return totals.keys as i64;
     }
 
-    // The index derives past totals from its current ones, but too much has changed since `at`. Count by scanning.
-    let mut count = 0;
-    mvcc.scan(keys, at, &mut |_| {
-        count += 1;
-        true
-    });
-    count
+    let (totals, _) = mvcc.totals_slice(keys, at, usize::MAX);
+    totals.keys as i64
 }
 
 /// Whether a range has a filter by revision.
@@ -155,18 +183,24 @@ fn response_record(request: &pb::RangeRequest, item: &Item, values: &dyn Values)
 
 /// The record of `item` without its value.
 pub fn key_record(item: &Item, lease: i64) -> Record {
-    Record::encode(&Fields {
+    Record::encode(&key_fields(item, lease))
+}
+
+/// The fields of [`key_record`].
+pub fn key_fields(item: &Item, lease: i64) -> Fields<'_> {
+    Fields {
         key: item.key(),
         create_revision: item.create_revision,
         mod_revision: item.mod_revision.main,
         version: item.version,
         value: &[],
         lease,
-    })
+    }
 }
 
 /// The order of a range.
-struct Order {
+#[derive(Clone, Copy)]
+pub struct Order {
     /// Whether the limit may be applied to the keys in key order, before the sort.
     limits_first: bool,
     target: SortTarget,
@@ -174,7 +208,8 @@ struct Order {
 }
 
 impl Order {
-    fn of(request: &pb::RangeRequest) -> Self {
+    /// The order that `request` asks for.
+    pub fn of(request: &pb::RangeRequest) -> Self {
         // `command::check_range` has refused unknown orders and targets.
         let order = SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None);
         let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
@@ -183,31 +218,46 @@ impl Order {
         Self { limits_first: order == SortOrder::None || is_key_order, target, descending: order == SortOrder::Descend }
     }
 
-    /// Sorts `items`, which must be in key order. Ties stay in key order, even in a descending sort.
-    fn sort(&self, items: &mut [Item], values: &dyn Values) -> Result<(), Fatal> {
-        match self.target {
-            SortTarget::Key if self.descending => items.reverse(),
-            SortTarget::Key => {}
-            SortTarget::Version => self.sort_by_number(items, |item| item.version),
-            SortTarget::Create => self.sort_by_number(items, |item| item.create_revision),
-            SortTarget::Mod => self.sort_by_number(items, |item| item.mod_revision.main),
-            SortTarget::Value => {
-                // The items keep their loaded records, so that the response does not load them again.
-                for item in items.iter_mut().filter(|item| !item.resident) {
-                    item.head = item.record(values)?;
-                    item.resident = true;
-                }
-                items.sort_by(|a, b| self.directed(resident_value(a).cmp(resident_value(b))));
-            }
+    /// Whether the values decide the order.
+    pub fn is_by_value(self) -> bool {
+        self.target == SortTarget::Value
+    }
+
+    /// Sorts `items` as [`Order::sort_by_metadata`] does, or by their values.
+    fn sort(self, items: &mut [Item], values: &dyn Values) -> Result<(), Fatal> {
+        if !self.is_by_value() {
+            self.sort_by_metadata(items);
+            return Ok(());
         }
+
+        // The items keep their loaded records, so that the response does not load them again.
+        for item in items.iter_mut().filter(|item| !item.resident) {
+            item.head = item.record(values)?;
+            item.resident = true;
+        }
+        items.sort_by(|a, b| self.directed(resident_value(a).cmp(resident_value(b))));
         Ok(())
     }
 
-    fn sort_by_number(&self, items: &mut [Item], number: impl Fn(&Item) -> i64) {
-        items.sort_by(|a, b| self.directed(number(a).cmp(&number(b))));
+    /// Sorts `items`, which must be in key order. Ties stay in key order, even in a descending sort.
+    ///
+    /// # Panics
+    ///
+    /// If the order is by value.
+    pub fn sort_by_metadata(self, items: &mut [Item]) {
+        let mut sort_by = |number: fn(&Item) -> i64| items.sort_by(|a, b| self.directed(number(a).cmp(&number(b))));
+        match self.target {
+            SortTarget::Version => sort_by(|item| item.version),
+            SortTarget::Create => sort_by(|item| item.create_revision),
+            SortTarget::Mod => sort_by(|item| item.mod_revision.main),
+            SortTarget::Key if self.descending => items.reverse(),
+            SortTarget::Key => {}
+            SortTarget::Value => unreachable!("the index has no values"),
+        }
     }
 
-    fn directed(&self, ascending: Ordering) -> Ordering {
+    /// Turns the result of an ascending comparison into this order's.
+    pub fn directed(self, ascending: Ordering) -> Ordering {
         if self.descending { ascending.reverse() } else { ascending }
     }
 }

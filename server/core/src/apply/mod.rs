@@ -13,7 +13,7 @@
 
 pub mod alarm;
 mod auth;
-mod evaluate;
+pub mod evaluate;
 pub mod cold_values;
 mod compact;
 pub mod dedupe;
@@ -27,7 +27,7 @@ mod members;
 mod outcomes;
 pub mod quota;
 pub mod state;
-pub mod txn;
+mod txn;
 
 pub(crate) use digest_links::entry_crc;
 pub use members::bump_to_clock;

@@ -1,7 +1,7 @@
 //! Scripts of transactions and leases, and the rules for entries.
 
 use super::*;
-use crate::command::{RequestLimits, check, encode, is_read_only};
+use crate::command::{RequestLimits, check, encode};
 use crate::lessor::deadlines::{Deadlines, Renewal};
 use crate::membership::{AppliedChange, Author, ConfChange, Configuration, Step};
 use crate::outcome::Response;
@@ -274,15 +274,7 @@ impl Runner for Script {
             }
             "txn" => {
                 let txn = self.txn(command)?;
-                if is_read_only(&txn) {
-                    let served = txn::read(&self.state, &txn, &AllInMemory)?.map(Response::Txn);
-                    let applied = self.propose(Request::Txn(txn));
-                    let served = served.map_or_else(|error| format!("error: {error}\n"), |answer| show(&answer));
-                    assert!(applied == served || applied.starts_with("refused"), "{applied}{served}");
-                    applied
-                } else {
-                    self.propose(Request::Txn(txn))
-                }
+                self.propose(Request::Txn(txn))
             }
             "compact" => {
                 let revision = words[0].parse()?;

@@ -11,7 +11,7 @@ use super::evaluate::PriorState;
 use super::state::State;
 use super::{Answered, header, kv, quota};
 use crate::lease::Leases;
-use crate::mvcc::{Mvcc, Write};
+use crate::mvcc::Write;
 use crate::outcome::Fatal;
 use crate::quota::growth::Event;
 use crate::store::Values;
@@ -85,33 +85,6 @@ pub(super) fn txn(
     Ok(Ok(response))
 }
 
-/// Serves a txn for which `command::is_read_only` holds, without the log. For a linearizable read, the caller must
-/// first wait until the read index is applied.
-///
-/// # Errors
-///
-/// For the client, [`Compacted`] or [`FutureRevision`] if a range cannot be read. [`Fatal::Bug`] if the txn writes.
-///
-/// [`Compacted`]: crate::outcome::Error::Compacted
-/// [`FutureRevision`]: crate::outcome::Error::FutureRevision
-pub fn read(state: &State, request: &pb::TxnRequest, values: &dyn Values) -> Answered<pb::TxnResponse> {
-    let before = PriorState { mvcc: &state.mvcc, leases: &state.leases, values };
-    let plan = Plan::new(request, before)?;
-
-    if let Err(error) = before.check_plan(&plan) {
-        return Ok(Err(error));
-    }
-
-    let revision = state.mvcc.revision();
-    let mut responses = Vec::with_capacity(plan.steps.len());
-    for step in &plan.steps {
-        let Step::Range(range) = step else { return Err(Fatal::Bug("a read-only txn writes".into())) };
-        let response = read_checked_range(&state.mvcc, range, revision, values)?;
-        responses.push(pb::ResponseOp { response: Some(OpResponse::ResponseRange(response)) });
-    }
-    Ok(Ok(pb::TxnResponse { header: header(revision), succeeded: plan.succeeded, responses }))
-}
-
 /// Runs the steps of a plan that has passed its checks.
 struct Executor<'a> {
     write: Write<'a>,
@@ -154,17 +127,9 @@ impl Executor<'_> {
         if !self.responds_to_client {
             return Ok(pb::RangeResponse { header: header(revision), ..Default::default() });
         }
-        read_checked_range(self.write.mvcc(), range, revision, self.values)
-    }
-}
 
-/// Reads a range whose revision `PriorState::check_plan` has checked, so that a refusal is a bug.
-fn read_checked_range(
-    mvcc: &Mvcc,
-    range: &pb::RangeRequest,
-    current_revision: i64,
-    values: &dyn Values,
-) -> Result<pb::RangeResponse, Fatal> {
-    let outcome = kv::range(mvcc, range, current_revision, values)?;
-    outcome.map_err(|error| Fatal::Bug(format!("a range of a checked txn cannot be read: {error}")))
+        // `PriorState::check_plan` has checked the revision, so a refusal is a bug.
+        let outcome = kv::range(self.write.mvcc(), range, revision, self.values)?;
+        outcome.map_err(|error| Fatal::Bug(format!("a range of a checked txn cannot be read: {error}")))
+    }
 }

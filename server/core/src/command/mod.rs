@@ -275,6 +275,13 @@ pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
     ops_of_both_branches(txn).all(|op| matches!(op, Some(Op::RequestRange(_))))
 }
 
+/// Whether a read-only txn reads or compares a range of keys.
+pub fn reads_list(txn: &pb::TxnRequest) -> bool {
+    txn.compare.iter().any(|compare| !compare.range_end.is_empty())
+        || ops_of_both_branches(txn)
+            .any(|op| matches!(op, Some(Op::RequestRange(range)) if !range.range_end.is_empty()))
+}
+
 /// Whether a read-only txn can be served without a read index: all its ranges are serializable, or it has none.
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
     ops_of_both_branches(txn).all(|op| matches!(op, Some(Op::RequestRange(range)) if range.serializable))

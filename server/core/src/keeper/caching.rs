@@ -106,8 +106,7 @@ impl Caching {
     /// Whether no value will leave memory soon.
     pub(super) fn is_at_rest(&self, host: &impl Host) -> bool {
         let mvcc = &host.state().mvcc;
-        let has_unread_values = mvcc.queued(Queue::Written) > 0 || mvcc.queued(Queue::Loaded) > 0;
-        self.history_evicted_through >= mvcc.flushed() && !has_unread_values
+        self.history_evicted_through >= mvcc.flushed() && mvcc.queued(Queue::Written) == 0
     }
 
     /// Evicts one slice of history. Returns false if there was none to evict.

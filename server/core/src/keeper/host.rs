@@ -34,8 +34,8 @@ pub trait Host {
     /// The database.
     fn store(&self) -> &impl Store;
 
-    /// The oldest revision that an open view still needs.
-    fn oldest_view(&self) -> i64;
+    /// The oldest revision that an open view still needs. Idle views below `compact_revision` may be ended first.
+    fn oldest_view(&self, compact_revision: i64) -> i64;
 
     /// The revision up to which synced watchers have been sent their events.
     fn dispatched(&self) -> i64;

@@ -20,7 +20,7 @@ pub struct Policy {
     /// How long [`Keeper::close`](super::Keeper::close) keeps flushing if more than `backlog_bytes` are unflushed.
     pub close_time: Duration,
     /// The minimum time that a value stays in each [queue](crate::mvcc::Queue) of the cache.
-    pub value_ages: [Duration; 3],
+    pub value_ages: [Duration; 2],
     /// The minimum and maximum number of keys that a sweep or an eviction handles each time it locks the state.
     pub slice_keys: (usize, usize),
     /// How many removals a sweep may fall behind the writes before it speeds up.
@@ -61,7 +61,7 @@ impl Default for Policy {
             flush_age: limits::FLUSH_AGE_MAX,
             backlog_bytes: limits::CLOSE_BACKLOG_BYTES,
             close_time: limits::CLOSE_FLUSH_TIME_MAX,
-            value_ages: [Duration::ZERO, limits::LOADED_VALUE_AGE, limits::READ_VALUE_AGE],
+            value_ages: [Duration::ZERO, limits::READ_VALUE_AGE],
             slice_keys: (limits::KEEPER_SLICE_KEYS_MIN, limits::SLICE_KEYS_MAX),
             sweep_lag_max: limits::SWEEP_LAG_MAX,
             snapshot_log_bytes: limits::SNAPSHOT_LOG_BYTES_MIN,

@@ -198,8 +198,8 @@ impl Sweeping {
         host.with_mvcc(|mvcc| {
             let began = host.now();
             // The floor is read under the lock, so no view can open between this reading and the removal.
-            let floor = host.oldest_view().min(host.dispatched());
             let compacted = mvcc.compact_revision();
+            let floor = host.oldest_view(compacted).min(host.dispatched());
             let sweep = mvcc.sweep(floor, self.slice_size.keys());
             Slice { sweep, floor, compacted, began, ended: host.now() }
         })

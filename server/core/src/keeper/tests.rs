@@ -105,7 +105,7 @@ impl Host for Member {
         &self.store
     }
 
-    fn oldest_view(&self) -> i64 {
+    fn oldest_view(&self, _: i64) -> i64 {
         self.oldest_view.get()
     }
 

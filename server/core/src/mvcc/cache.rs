@@ -36,15 +36,13 @@ const SAVED_BYTES_MIN: u64 = 64;
 pub enum Queue {
     /// Values that no client has read since they were written.
     Written,
-    /// Values that no client has read again since they were loaded from the database.
-    Loaded,
-    /// Values that a client has read since they were written or loaded.
+    /// Values that a client has read.
     Read,
 }
 
 impl Queue {
     /// All queues, in the order in which their values are evicted.
-    pub const ALL: [Self; 3] = [Self::Written, Self::Loaded, Self::Read];
+    pub const ALL: [Self; 2] = [Self::Written, Self::Read];
 }
 
 /// The cursors and queues of eviction.
@@ -211,7 +209,7 @@ impl Mvcc {
         self.record_bytes = self.record_bytes - allocated_bytes(&stub) + allocated_bytes(record);
         self.log.replace(revision, record, resident);
         if !was_queued {
-            self.cache.enqueue(Queue::Loaded, stub);
+            self.cache.enqueue(Queue::Read, stub);
         }
     }
 

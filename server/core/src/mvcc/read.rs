@@ -119,25 +119,48 @@ impl Mvcc {
     /// The totals of `range` at revision `at`.
     ///
     /// The index knows only the current totals, so this corrects them for each key that has changed after `at`. It
-    /// returns `None` if there are more than [`COUNT_CORRECTION_MAX`] such changes; the caller must then scan the
-    /// range.
+    /// returns `None` if there are more than [`COUNT_CORRECTION_MAX`] such changes; the caller must then use
+    /// [`Mvcc::totals_slice`].
     pub fn totals_at(&self, range: &KeyRange, at: i64) -> Option<Totals> {
-        let mut changed_keys = BTreeSet::new();
-        for (changes_read, key) in self.log.keys_from(Revision::new(at + 1, 0)).enumerate() {
-            if changes_read == COUNT_CORRECTION_MAX {
-                return None;
-            }
-            if range.contains(key) {
-                changed_keys.insert(key);
-            }
+        let first_change = Revision::new(at + 1, 0);
+        let changes = self.log.count_from(first_change, COUNT_CORRECTION_MAX + 1);
+        if changes == 0 {
+            return Some(self.totals(range));
+        }
+        if changes > COUNT_CORRECTION_MAX {
+            return None;
+        }
+        // Counting a key is cheaper than undoing a change.
+        if let (totals, None) = self.totals_slice(range, at, changes) {
+            return Some(totals);
         }
 
+        let changed_keys: BTreeSet<_> = self.log.keys_from(first_change).filter(|key| range.contains(key)).collect();
         let mut totals = self.totals(range);
         for entry in changed_keys.into_iter().filter_map(|key| self.keys.get(key)) {
             let weight_then = entry.at(at).map(Version::weight).unwrap_or_default();
             totals = totals - entry.weight() + weight_then;
         }
         Some(totals)
+    }
+
+    /// The totals at revision `at` of the first `max_keys` keys of `range`, live or not. Also returns the first key of
+    /// the next slice.
+    pub fn totals_slice(&self, range: &KeyRange, at: i64, max_keys: usize) -> (Totals, Option<Bytes>) {
+        let weight = |entry: &KeyEntry| entry.at(at).map(Version::weight).unwrap_or_default();
+
+        // Each key lies in an allocation of its own. So look up the entry after the range, instead of comparing keys.
+        let end = match &range.to {
+            _ if range.is_empty() => return (Totals::default(), None),
+            Bound::Single => return (self.keys.get(&range.from).map(weight).unwrap_or_default(), None),
+            Bound::Before(to) => self.keys.iter_from(to).next(),
+            Bound::Open => None,
+        };
+        let is_before_end = |entry: &&KeyEntry| end.is_none_or(|end| !std::ptr::eq(*entry, end));
+
+        let mut entries = self.keys.iter_from(&range.from).take_while(is_before_end);
+        let totals = entries.by_ref().take(max_keys).fold(Totals::default(), |sum, entry| sum + weight(entry));
+        (totals, entries.next().map(|entry| Bytes::copy_from_slice(entry.key())))
     }
 
     /// The changes at or after revision `from`, ascending. The list is complete if `from` is at least

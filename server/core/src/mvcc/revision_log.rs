@@ -120,6 +120,11 @@ impl Log {
         })
     }
 
+    /// The number of changes at or after `from`, or `count_max` if that is less.
+    pub(super) fn count_from(&self, from: Revision, count_max: usize) -> usize {
+        self.rows_from(from).take(count_max).count()
+    }
+
     /// The keys of the changes at or after `from`.
     pub(super) fn keys_from(&self, from: Revision) -> impl Iterator<Item = &[u8]> {
         self.rows_from(from).map(|(_, row)| row.head.key())

@@ -5,19 +5,17 @@
 //!
 //! The catalog also decides when a checkpoint is due, since generations are sealed and removed at checkpoints.
 
+use super::Store;
 use super::checkpoint::Checkpoint;
 use super::entry::{Entry, Head, Summary};
 use super::generation::{Frame, Generation, frame_of};
 use super::merge::Merge;
 use super::tally::Tally;
 use super::writer::Writer;
-use super::{Store, Values};
 use crate::limits::{BLOCK_BYTES_MAX, GENERATION_BYTES_MAX, GENERATION_BYTES_MIN, GENERATION_FRACTION};
 use crate::outcome::Fatal;
 use crate::types::Revision;
-use crate::types::record::Record;
 use mechi_proto::mechipb::StateMeta;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Even a tiny block counts as 1/n of `frame_bytes` towards filling its generation. Many small flushes write few bytes,
 /// but each of their blocks takes an entry in sled's page table.
@@ -218,12 +216,12 @@ impl Catalog {
         })
     }
 
-    /// Finds the record at `revision`, if it is in a written frame.
-    fn locate(&self, revision: Revision) -> Option<Location<'_>> {
+    /// Finds the value frame with the record at `revision`, if that frame is written.
+    pub(super) fn locate(&self, revision: Revision) -> Option<(&Generation, &Frame)> {
         let generation = self.generations().nth(self.place_of(revision))?;
         let number = generation.find(revision)?;
         let frame = frame_of(&generation.values, number)?;
-        Some(Location { generation, frame, number })
+        Some((generation, frame))
     }
 
     /// The index in [`Catalog::generations`] of the only generation that can contain `revision`.
@@ -260,63 +258,5 @@ impl Catalog {
             self.closed.push(generation);
         }
         Ok(())
-    }
-}
-
-/// Where a record is stored.
-struct Location<'a> {
-    generation: &'a Generation,
-    /// The value frame.
-    frame: &'a Frame,
-    number: u32,
-}
-
-/// The records to read from one value frame.
-struct FrameRead<'a> {
-    generation: &'a Generation,
-    frame: &'a Frame,
-    numbers: BTreeSet<u32>,
-}
-
-/// The values in a store, found by its catalog.
-pub struct Stored<'a, S>(pub &'a Catalog, pub &'a S);
-
-impl<S: Store> Values for Stored<'_, S> {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        let Self(catalog, store) = *self;
-
-        // Group the records by their frames, so that each frame is read once.
-        let mut reads = BTreeMap::new();
-        for revision in revisions {
-            let Some(Location { generation, frame, number }) = catalog.locate(*revision) else { continue };
-            let place = (generation.id(), frame.blocks.start);
-            let read = reads.entry(place).or_insert(FrameRead { generation, frame, numbers: BTreeSet::new() });
-            read.numbers.insert(number);
-        }
-
-        let mut found = BTreeMap::new();
-        for FrameRead { generation, frame, numbers } in reads.into_values() {
-            let entries = generation.read_values(store, frame, |number| numbers.contains(&number))?;
-            found.extend(entries.into_iter().map(|entry| (entry.revision, entry.record)));
-        }
-        Ok(revisions.iter().map(|revision| found.get(revision).cloned()).collect())
-    }
-
-    fn read_ahead(&self, revisions: &[Revision]) {
-        let Self(catalog, store) = *self;
-
-        let mut frames = BTreeSet::new();
-        for Location { generation, frame, .. } in revisions.iter().filter_map(|revision| catalog.locate(*revision)) {
-            if frames.insert((generation.id(), frame.blocks.start)) {
-                store.read_ahead(generation.id(), frame.blocks.clone());
-            }
-        }
-    }
-
-    fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
-        let Self(catalog, store) = *self;
-        let Some(Location { generation, frame, .. }) = catalog.locate(revision) else { return Ok(Vec::new()) };
-        let entries = generation.read_values(store, frame, |_| true)?;
-        Ok(entries.into_iter().map(|entry| (entry.revision, entry.record)).collect())
     }
 }

@@ -115,8 +115,9 @@ impl Checkpoint {
 
     /// Decodes the stored form; `None` if it is damaged, or of a newer version.
     pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
-        let raw = frame::decode(Kind::Checkpoint, PLACE, bytes)?;
-        let File { meta, tally, generations } = File::decode(raw.as_slice()).ok()?;
+        let mut unpacked = Vec::new();
+        let raw = frame::decode(Kind::Checkpoint, PLACE, &bytes, &mut unpacked)?;
+        let File { meta, tally, generations } = File::decode(raw).ok()?;
         let [records, bytes, sum] = tally.try_into().ok()?;
         Some(Self {
             meta: meta.filter(|meta| meta.feature_level <= feature_level::LEVEL)?,

@@ -91,7 +91,7 @@ pub(crate) struct Encoded<'a> {
     pub(crate) revision: Revision,
     tombstone: bool,
     stamp: Stamp,
-    wire: &'a [u8],
+    pub(crate) wire: &'a [u8],
 }
 
 impl Encoded<'_> {

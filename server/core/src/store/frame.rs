@@ -10,7 +10,10 @@
 //! | 8 | 4 | length of the payload |
 //! | 12 | 4 | CRC-32C of the frame's [`Place`], the fields above, and the payload |
 
+use super::Store;
 use crate::limits::LZ4_RATIO_MAX;
+use crate::outcome::Fatal;
+use std::ops::Range;
 
 /// Bytes of a frame's header.
 pub(super) const HEADER_BYTES: usize = 16;
@@ -78,21 +81,50 @@ pub(super) fn is_intact(kind: Kind, place: Place, frame: &[u8]) -> bool {
     header[..2] == [FORMAT, kind as u8] && u32_at(header, CRC_AT) == Some(crc(place, &header[..CRC_AT], payload))
 }
 
-/// Returns the frame's raw bytes; `None` if it is not intact.
-pub(super) fn decode(kind: Kind, place: Place, mut frame: Vec<u8>) -> Option<Vec<u8>> {
-    if !is_intact(kind, place, &frame) {
+/// Returns the frame's raw bytes; `None` if it is not intact. A compressed frame is unpacked into `unpacked`.
+pub(super) fn decode<'a>(kind: Kind, place: Place, frame: &'a [u8], unpacked: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    if !is_intact(kind, place, frame) {
         return None;
     }
 
-    let raw_bytes = u32_at(&frame, RAW_BYTES_AT)? as usize;
+    let raw_bytes = u32_at(frame, RAW_BYTES_AT)? as usize;
     let payload = &frame[HEADER_BYTES..];
     match frame[COMPRESSION_AT] {
-        PLAIN => {
-            frame.drain(..HEADER_BYTES);
-            Some(frame)
+        PLAIN => Some(payload),
+        LZ4 if raw_bytes <= raw_bytes_max(payload.len()) => {
+            unpacked.resize(raw_bytes, 0);
+            let length = lz4_flex::block::decompress_into(payload, unpacked).ok()?;
+            Some(&unpacked[..length])
         }
-        LZ4 if raw_bytes <= raw_bytes_max(payload.len()) => lz4_flex::block::decompress(payload, raw_bytes).ok(),
         _ => None,
+    }
+}
+
+/// The memory in which frames are read and decoded. Reusing it saves the page faults of new memory.
+#[derive(Debug, Default)]
+pub struct Buffers {
+    stored: Vec<u8>,
+    unpacked: Vec<u8>,
+}
+
+impl Buffers {
+    /// Reads the raw bytes of a frame; `None` if it is missing, damaged, or of another kind.
+    pub(super) fn read(
+        &mut self,
+        store: &impl Store,
+        kind: Kind,
+        generation: u64,
+        blocks: Range<u32>,
+    ) -> Result<Option<&[u8]>, Fatal> {
+        let place = Place { generation, block: blocks.start };
+        self.stored.clear();
+        let is_found = store.read_into(generation, blocks, &mut self.stored)?;
+        Ok(if is_found { decode(kind, place, &self.stored, &mut self.unpacked) } else { None })
+    }
+
+    /// The memory that the buffers take.
+    pub fn bytes(&self) -> usize {
+        self.stored.capacity() + self.unpacked.capacity()
     }
 }
 
@@ -153,7 +185,8 @@ mod tests {
             let frame = encode(Kind::Values, Place { generation: 1, block: 2 }, &raw);
             assert_eq!(frame.len() < raw.len(), is_compressed);
             assert_eq!(claimed_bytes(&frame), Some(frame.len()));
-            assert_eq!(decode(Kind::Values, Place { generation: 1, block: 2 }, frame), Some(raw));
+            let place = Place { generation: 1, block: 2 };
+            assert_eq!(decode(Kind::Values, place, &frame, &mut vec![1; 9]), Some(&raw[..]));
         }
     }
 

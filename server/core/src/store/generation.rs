@@ -9,7 +9,7 @@
 
 use super::Store;
 use super::entry::{Entry, Head, Stamps, Summary, decode_entry, decode_head};
-use super::frame::{self, Kind, Place};
+use super::frame::{self, Buffers, Kind, Place};
 use crate::limits::BLOCK_BYTES_MAX;
 use crate::outcome::Fatal;
 use crate::types::Revision;
@@ -164,7 +164,7 @@ impl Generation {
     }
 
     /// The revision of the record with this `number`.
-    fn revision(&self, number: u32) -> Revision {
+    pub(super) fn revision(&self, number: u32) -> Revision {
         let span = self.spans[self.spans.partition_point(|span| span.number <= number) - 1];
         span.revision_of(number)
     }
@@ -173,6 +173,11 @@ impl Generation {
     pub(super) fn find(&self, revision: Revision) -> Option<u32> {
         let number = self.count_below(revision);
         (number < self.records && self.revision(number) == revision).then_some(number)
+    }
+
+    /// Whether this generation contains `revision`, and compaction has not removed it.
+    pub(super) fn is_live(&self, revision: Revision) -> bool {
+        self.find(revision).is_some_and(|number| !self.is_dead(number))
     }
 
     /// The number of records below `revision`.
@@ -222,28 +227,46 @@ impl Generation {
     ) -> Result<Vec<Entry>, Fatal> {
         let numbers = frame.records.clone().filter(|number| !self.is_dead(*number) && is_wanted(*number));
         let wanted: Vec<Revision> = numbers.map(|number| self.revision(number)).collect();
-        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
-        let is_listed = |revision: Revision| wanted.binary_search(&revision).is_ok();
+        if wanted.is_empty() {
+            return Ok(Vec::new());
+        }
 
-        if let Some(raw) = read_frame(store, Kind::Values, self.id, frame.blocks.clone())?
-            && let Some(entries) = decode_values(&raw, is_listed)
+        if let Some(raw) = Buffers::default().read(store, Kind::Values, self.id, frame.blocks.clone())?
+            && let Some(entries) = decode_values(raw, |revision| wanted.binary_search(&revision).is_ok())
             && has_revisions(&entries, &wanted)
         {
             return Ok(entries);
         }
+        self.salvage(store, frame, wanted)
+    }
+
+    /// Reads the `wanted` records of a damaged frame from a snapshot. Their revisions ascend.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if the snapshot lacks one of them.
+    pub(super) fn salvage(
+        &self,
+        store: &impl Store,
+        frame: &Frame,
+        mut wanted: Vec<Revision>,
+    ) -> Result<Vec<Entry>, Fatal> {
+        wanted.dedup();
+        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
 
         let mut salvaged = store.salvage(self.id, *first..=*last);
-        salvaged.retain(|entry| is_listed(entry.revision));
+        salvaged.retain(|entry| wanted.binary_search(&entry.revision).is_ok());
         if has_revisions(&salvaged, &wanted) { Ok(salvaged) } else { Err(self.damaged(frame)) }
     }
 
     /// Reads all heads of a key frame, also those of dead records. Returns `None` if the frame is damaged.
     pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<Vec<Head>>, Fatal> {
-        let Some(raw) = read_frame(store, Kind::Keys, self.id, frame.blocks.clone())? else { return Ok(None) };
+        let mut buffers = Buffers::default();
+        let Some(raw) = buffers.read(store, Kind::Keys, self.id, frame.blocks.clone())? else { return Ok(None) };
 
         let mut heads = Vec::new();
         let mut at = 0;
-        while let Some((head, next)) = decode_head(&raw, at) {
+        while let Some((head, next)) = decode_head(raw, at) {
             heads.push(head);
             at = next;
         }
@@ -294,6 +317,7 @@ pub(super) fn records_in(frames: &[Frame]) -> u32 {
 
 /// Visits the records of a generation that no checkpoint describes, up to its first unreadable frame.
 pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry)) -> Result<(), Fatal> {
+    let mut buffers = Buffers::default();
     let mut start = 0u32;
     loop {
         // Without a directory, only a frame's header tells how many blocks it has.
@@ -301,22 +325,16 @@ pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry))
         let Some(frame_bytes) = frame::claimed_bytes(&first_block) else { return Ok(()) };
         let end = start.saturating_add(frame_bytes.div_ceil(BLOCK_BYTES_MAX) as u32);
 
-        let is_key_frame = read_frame(store, Kind::Keys, id, start..end)?.is_some();
+        let is_key_frame = buffers.read(store, Kind::Keys, id, start..end)?.is_some();
         if !is_key_frame {
-            let raw = read_frame(store, Kind::Values, id, start..end)?;
-            let Some(entries) = raw.and_then(|raw| decode_values(&raw, |_| true)) else { return Ok(()) };
+            let raw = buffers.read(store, Kind::Values, id, start..end)?;
+            let Some(entries) = raw.and_then(|raw| decode_values(raw, |_| true)) else { return Ok(()) };
             for entry in entries {
                 visit(entry);
             }
         }
         start = end;
     }
-}
-
-/// Reads the raw bytes of a frame; `None` if it is missing, damaged, or of another kind.
-fn read_frame(store: &impl Store, kind: Kind, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
-    let place = Place { generation: id, block: blocks.start };
-    Ok(store.read(id, blocks)?.and_then(|bytes| frame::decode(kind, place, bytes)))
 }
 
 /// Decodes a value frame, keeping the records that `is_wanted` accepts; `None` if the frame is malformed.

@@ -108,11 +108,14 @@ impl Store for MemStore {
         })
     }
 
-    fn read(&self, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
+    fn read_into(&self, id: u64, blocks: Range<u32>, bytes: &mut Vec<u8>) -> Result<bool, Fatal> {
         let content = self.content.borrow();
-        let Some(generation) = content.generations.get(&id) else { return Ok(None) };
-        let blocks = generation.blocks.get(blocks.start as usize..blocks.end as usize);
-        Ok(blocks.map(<[Bytes]>::concat))
+        let Some(generation) = content.generations.get(&id) else { return Ok(false) };
+        let Some(blocks) = generation.blocks.get(blocks.start as usize..blocks.end as usize) else { return Ok(false) };
+        for block in blocks {
+            bytes.extend_from_slice(block);
+        }
+        Ok(true)
     }
 
     fn seal(&self, id: u64) -> Result<(), Fatal> {

@@ -19,10 +19,13 @@ pub mod generation;
 mod writer;
 pub mod checkpoint;
 pub mod catalog;
+pub mod reader;
 mod merge;
 pub mod usable_checkpoint;
 pub(crate) mod carve;
 pub mod in_memory;
+
+pub use frame::Buffers;
 
 use crate::outcome::Fatal;
 use crate::types::Revision;
@@ -39,8 +42,14 @@ pub trait Store {
     /// Appends blocks to a generation, numbered from `first` on. Block 0 creates the generation.
     fn append(&self, generation: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal>;
 
-    /// Returns the blocks, concatenated; `None` if one is missing or unreadable.
-    fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal>;
+    /// Reads the blocks into the empty buffer `bytes`, concatenated. Returns false if one is missing or unreadable.
+    fn read_into(&self, generation: u64, blocks: Range<u32>, bytes: &mut Vec<u8>) -> Result<bool, Fatal>;
+
+    /// Like [`Store::read_into`], with a new buffer.
+    fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
+        let mut bytes = Vec::new();
+        Ok(self.read_into(generation, blocks, &mut bytes)?.then_some(bytes))
+    }
 
     /// Announces a read of these blocks, so that the disk can fetch them meanwhile. This is only a hint.
     fn read_ahead(&self, _generation: u64, _blocks: Range<u32>) {}
@@ -66,25 +75,29 @@ pub trait Store {
     fn salvage(&self, generation: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry>;
 }
 
+/// Takes the position of a revision in the caller's list, and its record in wire form.
+pub type Visit<'a> = &'a mut dyn FnMut(usize, &[u8]);
+
 /// Loads values that are not in memory.
 pub trait Values {
-    /// Returns the records written at `revisions`, in the same order, with `None` for each compacted record.
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal>;
+    /// Visits each record written at `revisions` once, in any order. It skips those that a compaction has removed.
+    fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal>;
 
-    /// Returns the record at `revision`, and the other records that can be had from the same disk read, so that the
-    /// caller can cache them. An implementation may return nothing at all.
-    fn neighbours(&self, _revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
-        Ok(Vec::new())
+    /// Like [`Values::visit`], for records that must exist. Fails with [`Fatal::EngineLost`] if any is missing.
+    fn visit_all(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
+        let mut is_found = vec![false; revisions.len()];
+        self.visit(revisions, &mut |position, wire| {
+            is_found[position] = true;
+            visit(position, wire);
+        })?;
+        is_found.iter().position(|is_found| !is_found).map_or(Ok(()), |position| Err(missing(revisions[position])))
     }
 
-    /// Announces that the records at `revisions` will be loaded, so that the disk can fetch them all at once. This is
-    /// only a hint.
-    fn read_ahead(&self, _revisions: &[Revision]) {}
-
-    /// Like [`Values::find_all`], for records that must exist. Fails with [`Fatal::EngineLost`] if any is missing.
-    fn load_all(&self, revisions: &[Revision]) -> Result<Vec<Record>, Fatal> {
-        let found = self.find_all(revisions)?.into_iter().zip(revisions);
-        found.map(|(record, revision)| record.ok_or_else(|| missing(*revision))).collect()
+    /// Returns the records written at `revisions`, in the same order, with `None` for each compacted record.
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        let mut records = vec![None; revisions.len()];
+        self.visit(revisions, &mut |position, wire| records[position] = Some(Record::from_wire(wire)))?;
+        Ok(records)
     }
 
     /// Loads one retained record.
@@ -102,15 +115,15 @@ pub(crate) fn missing(revision: Revision) -> Fatal {
 pub struct AllInMemory;
 
 impl Values for AllInMemory {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+    fn visit(&self, revisions: &[Revision], _: Visit<'_>) -> Result<(), Fatal> {
         match revisions {
-            [] => Ok(Vec::new()),
+            [] => Ok(()),
             [revision, ..] => Err(Fatal::Bug(format!("value of revision {revision} is not in memory"))),
         }
     }
 }
 
-/// Values that were loaded before the state was locked. A lookup falls back to `source` if any value is missing.
+/// Values that were loaded before the state was locked. [`Values::load`] gets any other one from `source`.
 pub struct Prefetched<'a> {
     records: BTreeMap<Revision, Record>,
     source: &'a dyn Values,
@@ -123,16 +136,26 @@ impl<'a> Prefetched<'a> {
         let records = found.filter_map(|(revision, record)| Some((*revision, record?))).collect();
         Ok(Self { records, source })
     }
-
-    /// The records that were loaded.
-    pub fn into_records(self) -> impl Iterator<Item = (Revision, Record)> {
-        self.records.into_iter()
-    }
 }
 
 impl Values for Prefetched<'_> {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        let found: Vec<_> = revisions.iter().map(|revision| self.records.get(revision).cloned()).collect();
-        if found.iter().all(Option::is_some) { Ok(found) } else { self.source.find_all(revisions) }
+    fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
+        self.source.visit(revisions, visit)
+    }
+
+    fn load(&self, revision: Revision) -> Result<Record, Fatal> {
+        self.records.get(&revision).map_or_else(|| self.source.load(revision), |record| Ok(record.clone()))
+    }
+}
+
+/// Records in a map, for tests.
+impl Values for BTreeMap<Revision, Record> {
+    fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
+        for (position, revision) in revisions.iter().enumerate() {
+            if let Some(record) = self.get(revision) {
+                visit(position, record.wire());
+            }
+        }
+        Ok(())
     }
 }

@@ -41,7 +41,30 @@ pub struct Fields<'a> {
     pub lease: i64,
 }
 
-impl Fields<'_> {
+impl<'a> Fields<'a> {
+    /// Decodes a record's wire form; `None` if the bytes are not a `mvccpb.KeyValue`.
+    pub fn decode(wire: &'a [u8]) -> Option<Self> {
+        let mut fields = Self::default();
+        let mut rest = wire;
+        while !rest.is_empty() {
+            // Every field begins with two varints: its tag, and then its integer value or the length of its bytes.
+            let (tag, number_offset) = read_varint(rest, 0)?;
+            let (number, end) = read_varint(rest, number_offset)?;
+            rest = &rest[end..];
+
+            match u8::try_from(tag).ok()? {
+                KEY => fields.key = take_bytes(&mut rest, number)?,
+                CREATE_REVISION => fields.create_revision = number as i64,
+                MOD_REVISION => fields.mod_revision = number as i64,
+                VERSION => fields.version = number as i64,
+                VALUE => fields.value = take_bytes(&mut rest, number)?,
+                LEASE => fields.lease = number as i64,
+                _ => return None,
+            }
+        }
+        Some(fields)
+    }
+
     /// The length of their encoding.
     pub fn wire_len(&self) -> usize {
         let number_len = |number: i64| match number {
@@ -106,9 +129,9 @@ impl Record {
         Bytes::from_owner(self.clone())
     }
 
-    /// Notes that a client has read the value, which keeps it in the cache.
-    pub fn touch(&self) {
-        self.wire.mark();
+    /// Notes that a client has read the value, which keeps it in the cache. Returns whether that was noted already.
+    pub fn touch(&self) -> bool {
+        self.wire.mark()
     }
 
     /// Whether a client has read the value since the last call.
@@ -138,25 +161,7 @@ impl Record {
 
     /// Decodes all fields; `None` if the bytes are not a `mvccpb.KeyValue`.
     pub fn fields(&self) -> Option<Fields<'_>> {
-        let mut fields = Fields::default();
-        let mut rest = self.wire();
-        while !rest.is_empty() {
-            // Every field begins with two varints: its tag, and then its integer value or the length of its bytes.
-            let (tag, number_offset) = read_varint(rest, 0)?;
-            let (number, end) = read_varint(rest, number_offset)?;
-            rest = &rest[end..];
-
-            match u8::try_from(tag).ok()? {
-                KEY => fields.key = take_bytes(&mut rest, number)?,
-                CREATE_REVISION => fields.create_revision = number as i64,
-                MOD_REVISION => fields.mod_revision = number as i64,
-                VERSION => fields.version = number as i64,
-                VALUE => fields.value = take_bytes(&mut rest, number)?,
-                LEASE => fields.lease = number as i64,
-                _ => return None,
-            }
-        }
-        Some(fields)
+        Fields::decode(self.wire())
     }
 }
 

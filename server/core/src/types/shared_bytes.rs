@@ -84,13 +84,15 @@ impl Shared {
         Self { pointer: header }
     }
 
-    /// Sets a mark that all owners see.
-    pub(crate) fn mark(&self) {
+    /// Sets a mark that all owners see; returns whether it was set already.
+    pub(crate) fn mark(&self) -> bool {
         // Many readers may mark the same record. Checking first spares them the write to a shared cache line.
         let owners = &self.header().owners;
-        if owners.load(Ordering::Relaxed) & MARK == 0 {
+        let was_set = owners.load(Ordering::Relaxed) & MARK != 0;
+        if !was_set {
             owners.fetch_or(MARK, Ordering::Relaxed);
         }
+        was_set
     }
 
     /// Clears the mark; returns whether it was set.

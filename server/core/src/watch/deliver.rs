@@ -8,7 +8,7 @@
 use super::history_slice::{Match, MissingValues, Slice, SliceQuery};
 use super::hub::{Out, WatchHub};
 use super::interval_index::Index;
-use super::load_values::{HistoryLoad, Loaded};
+use super::load_values::HistoryLoad;
 use super::watcher::{Slot, Watcher};
 use crate::limits::{WATCH_GROUP_MAX, WATCH_GROUP_PER_STREAM_MAX};
 use crate::mvcc::Mvcc;
@@ -80,7 +80,7 @@ impl WatchHub {
 
     /// Lets one group of lagging watchers catch up by one slice.
     ///
-    /// The watchers whose values have just been loaded go first, so that the hub can drop those values. Otherwise the
+    /// The watchers whose values have just been loaded go first, before another load replaces them. Otherwise the
     /// streams take turns in the order of the ring (see `catch_up_order`), so that each watcher makes progress.
     pub(super) fn catch_up(&mut self, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
         if let Some(load) = self.loads.take_completed_history() {
@@ -88,7 +88,7 @@ impl WatchHub {
         }
 
         let group = self.next_group(mvcc.compact_revision());
-        let mut slice = self.read_history(&group, self.cursor, mvcc, &Loaded::new())?;
+        let mut slice = self.read_history(&group, self.cursor, mvcc)?;
         self.cancel_compacted(&group.compacted, mvcc, out);
         self.advance_group(&group, &slice, out);
         self.loads.is_history_stalled = group.len() == 0;
@@ -100,7 +100,7 @@ impl WatchHub {
     }
 
     fn catch_up_after_load(&mut self, load: HistoryLoad, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
-        let HistoryLoad { mut slots, through, records } = load;
+        let HistoryLoad { mut slots, through, .. } = load;
 
         // During the load, a watcher may have been removed, or a compaction may have removed its next revision.
         slots.retain(|&slot| {
@@ -109,7 +109,7 @@ impl WatchHub {
         let from = slots.iter().map(|&slot| self.watchers.get(slot).next_revision).min();
         let group = Group { from, slots, compacted: Vec::new() };
 
-        let slice = self.read_history(&group, through, mvcc, &records.unwrap_or_default())?;
+        let slice = self.read_history(&group, through, mvcc)?;
         self.advance_group(&group, &slice, out);
         Ok(())
     }
@@ -150,7 +150,7 @@ impl WatchHub {
     }
 
     /// Reads one slice for a group, at most up to revision `through`.
-    fn read_history(&self, group: &Group, through: i64, mvcc: &Mvcc, loaded: &Loaded) -> Result<Slice, Fatal> {
+    fn read_history(&self, group: &Group, through: i64, mvcc: &Mvcc) -> Result<Slice, Fatal> {
         let from = match group.from {
             Some(from) if from <= through => from,
             // The group is empty, or has nothing to read.
@@ -164,6 +164,7 @@ impl WatchHub {
 
         // Compacted revisions may still exist until they are swept. Clients must not see them, so start the history at
         // the compact revision.
+        let loaded = &self.loads.for_history;
         let query = SliceQuery { from, through, prev_kv_after: mvcc.compact_revision(), watchers: &watchers, loaded };
         self.read_slice(&query, mvcc)
     }
@@ -221,7 +222,7 @@ impl WatchHub {
         for &slot in &slots {
             self.watchers.get_mut(slot).awaited_round = Some(self.loads.round);
         }
-        self.loads.request_for_history(slots, missing.through, missing.revisions);
+        self.request_for_history(slots, missing.through, missing.revisions);
     }
 
     /// Sends a watcher its `matches` of `slice`. Returns the first revision that its stream had no room for.

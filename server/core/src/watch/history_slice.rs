@@ -223,7 +223,7 @@ impl SliceReader<'_> {
 
 /// Looks up evicted values among the values that were loaded for this slice, and records every lookup.
 ///
-/// Successful lookups are recorded too. Loaded values are dropped after each slice, so if another value of the same
+/// Successful lookups are recorded too. Each load replaces the values of the last, so if another value of the same
 /// revision is missing, the next load must fetch both.
 #[derive(Default)]
 struct EvictedValues {
@@ -246,7 +246,7 @@ impl EvictedValues {
         let record = if change.resident || change.tombstone {
             Some(change.head.clone())
         } else {
-            let wire_len = mvcc.get(change.key(), change.revision.main).map_or(0, |item| item.wire_len);
+            let wire_len = || mvcc.get(change.key(), change.revision.main).map_or(0, |item| item.wire_len);
             self.find(change, change.revision, wire_len, loaded)?
         };
 
@@ -254,7 +254,7 @@ impl EvictedValues {
         if with_previous {
             previous = match encode::previous(change, mvcc) {
                 Some(item) if item.resident => Some(item.head),
-                Some(item) => self.find(change, item.mod_revision, item.wire_len, loaded)?,
+                Some(item) => self.find(change, item.mod_revision, || item.wire_len, loaded)?,
                 None => None,
             };
         }
@@ -272,18 +272,21 @@ impl EvictedValues {
         &mut self,
         change: &Change,
         revision: Revision,
-        wire_len: u32,
+        wire_len: impl FnOnce() -> u32,
         loaded: &Loaded,
     ) -> Result<Option<Record>, Fatal> {
         self.needed.revisions.push(revision);
         self.needed.through = change.revision.main;
-        self.bytes += wire_len as usize;
 
         match loaded.get(&revision) {
-            Some(Some(record)) => Ok(Some(record.clone())),
+            Some(Some(record)) => {
+                self.bytes += record.wire().len();
+                Ok(Some(record.clone()))
+            }
             // The index still has this version, so the database must have it, too.
             Some(None) => Err(crate::store::missing(revision)),
             None => {
+                self.bytes += wire_len() as usize;
                 self.is_any_missing = true;
                 Ok(None)
             }

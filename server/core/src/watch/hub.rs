@@ -18,8 +18,9 @@ use crate::auth::users::Auth;
 use crate::auth::{Caller, permit};
 use crate::lease::Leases;
 use crate::limits::{
-    GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, WATCH_CHECKS_PER_SLICE_MAX, WATCH_REQUESTS_PER_SLICE_MAX,
-    WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX, WATCH_TOTAL_BYTES_MAX,
+    GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, WATCH_AHEAD_BYTES_MAX, WATCH_CHECKS_PER_SLICE_MAX,
+    WATCH_REQUESTS_PER_SLICE_MAX, WATCH_RESPONSE_BYTES_TARGET, WATCH_SLICE_CHANGES_MAX, WATCH_STREAM_BYTES_MAX,
+    WATCH_TOTAL_BYTES_MAX,
 };
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
@@ -45,6 +46,8 @@ pub struct Config {
     pub response_bytes_target: usize,
     /// The number of changes that one slice reads.
     pub slice_changes_max: usize,
+    /// The most bytes of values that are loaded ahead of the lagging watchers.
+    pub ahead_bytes_max: usize,
 }
 
 impl Default for Config {
@@ -57,6 +60,7 @@ impl Default for Config {
             total_bytes_max: WATCH_TOTAL_BYTES_MAX,
             response_bytes_target: WATCH_RESPONSE_BYTES_TARGET,
             slice_changes_max: WATCH_SLICE_CHANGES_MAX,
+            ahead_bytes_max: WATCH_AHEAD_BYTES_MAX,
         }
     }
 }
@@ -244,6 +248,9 @@ impl WatchHub {
 
         self.dispatch(self.applied, mvcc, out)?;
         self.catch_up(mvcc, out)?;
+        if self.lagging_count == 0 {
+            self.loads.for_history.clear();
+        }
         assert!(self.cursor <= self.applied, "only applied changes are sent");
 
         // Notifications come last, since they report the cursor that the events above have reached.

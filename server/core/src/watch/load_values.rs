@@ -5,12 +5,20 @@
 //!
 //! At most two loads are in progress: one for the dispatch of new changes, and one for history. A long catch-up thus
 //! never delays the synced watchers, and the loaded values take bounded memory.
+//!
+//! The previous versions of consecutive events lie in different frames, so a small load would decode a frame for each.
+//! A load for watchers with `prev_kv` therefore *looks ahead*, and the hub keeps its values until the next load. As in
+//! a file system, the distance grows while one watcher causes all loads, and starts over when another one needs a load.
 
+use super::encode;
 use super::hub::WatchHub;
 use super::watcher::Slot;
+use crate::limits::{WATCH_AHEAD_CHANGES_MAX, WATCH_LOAD_BYTES_MAX};
+use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
 use crate::store::Values;
 use crate::types::Revision;
+use crate::types::key_set::KeySet;
 use crate::types::record::Record;
 use std::collections::BTreeMap;
 
@@ -23,16 +31,57 @@ pub struct Load {
     /// Whether only lagging watchers wait for it.
     pub is_history: bool,
     revisions: Vec<Revision>,
+    ahead: Option<Ahead>,
     records: Loaded,
 }
 
+/// The part of the history in which a load still looks for values.
+#[derive(Clone, Debug)]
+struct Ahead {
+    /// The keys of the watchers with `prev_kv`.
+    keys: KeySet,
+    next: Revision,
+    through: i64,
+    bytes_left: usize,
+    changes_left: usize,
+    slice_changes_max: usize,
+}
+
 impl Load {
+    /// Adds the values that one slice of later events needs. Returns whether to call it again before [`Load::run`].
+    pub fn look_ahead(&mut self, mvcc: &Mvcc) -> bool {
+        let Some(ahead) = &mut self.ahead else { return false };
+
+        for (changes_read, change) in mvcc.changes_from(ahead.next).enumerate() {
+            if change.revision.main > ahead.through || ahead.bytes_left == 0 || ahead.changes_left == 0 {
+                break;
+            }
+            if changes_read == ahead.slice_changes_max {
+                ahead.next = change.revision;
+                return true;
+            }
+
+            ahead.changes_left -= 1;
+            if ahead.keys.contains(change.key()) {
+                let versions = [mvcc.get(change.key(), change.revision.main), encode::previous(&change, mvcc)];
+                for item in versions.into_iter().flatten().filter(|item| !item.resident) {
+                    self.revisions.push(item.mod_revision);
+                    ahead.bytes_left = ahead.bytes_left.saturating_sub(item.wire_len as usize + size_of_val(&item));
+                }
+            }
+        }
+        self.ahead = None;
+        false
+    }
+
     /// Reads the values. The caller passes the result to the hub as [`super::Input::Loaded`].
     ///
     /// # Errors
     ///
     /// The database cannot be read.
-    pub fn run(self, values: &dyn Values) -> Result<Self, Fatal> {
+    pub fn run(mut self, values: &dyn Values) -> Result<Self, Fatal> {
+        self.revisions.sort_unstable();
+        self.revisions.dedup();
         let found = values.find_all(&self.revisions)?;
         let records = self.revisions.iter().copied().zip(found).collect();
         Ok(Self { records, ..self })
@@ -46,8 +95,8 @@ pub(super) struct HistoryLoad {
     pub(super) slots: Vec<Slot>,
     /// The last revision whose events need the values.
     pub(super) through: i64,
-    /// The values, once they have arrived.
-    pub(super) records: Option<Loaded>,
+    /// Whether the values have arrived.
+    is_complete: bool,
 }
 
 /// The state of the hub's loads.
@@ -62,6 +111,10 @@ pub(super) struct Loads {
     pub(super) for_dispatch: Loaded,
 
     history: Option<HistoryLoad>,
+    /// The values of the last load for history.
+    pub(super) for_history: Loaded,
+    /// A watcher of that load, and the bytes by which its next load looks ahead.
+    streak: Option<(Slot, usize)>,
     /// The number of loads for history that have completed. A watcher that waits stores this number, so one increment
     /// wakes all such watchers.
     pub(super) round: u64,
@@ -74,16 +127,7 @@ impl Loads {
     pub(super) fn request_for_dispatch(&mut self, revisions: Vec<Revision>) {
         assert!(!self.is_dispatch_waiting, "one load for the dispatch is open at a time");
         self.is_dispatch_waiting = true;
-        self.requested.push(Load { is_history: false, revisions, records: Loaded::new() });
-    }
-
-    /// Requests the values that the watchers at `slots` need up to revision `through`, unless a load for history is
-    /// open already.
-    pub(super) fn request_for_history(&mut self, slots: Vec<Slot>, through: i64, revisions: Vec<Revision>) {
-        if self.history.is_none() {
-            self.history = Some(HistoryLoad { slots, through, records: None });
-            self.requested.push(Load { is_history: true, revisions, records: Loaded::new() });
-        }
+        self.requested.push(Load { is_history: false, revisions, ahead: None, records: Loaded::new() });
     }
 
     /// Takes the result of a load.
@@ -92,7 +136,8 @@ impl Loads {
             self.for_dispatch = load.records;
             self.is_dispatch_waiting = false;
         } else if let Some(history) = &mut self.history {
-            history.records = Some(load.records);
+            history.is_complete = true;
+            self.for_history = load.records;
             self.round += 1;
             self.is_history_stalled = false;
         }
@@ -100,11 +145,43 @@ impl Loads {
 
     /// Takes the load for history, if its values have arrived.
     pub(super) fn take_completed_history(&mut self) -> Option<HistoryLoad> {
-        self.history.take_if(|load| load.records.is_some())
+        self.history.take_if(|load| load.is_complete)
     }
 }
 
 impl WatchHub {
+    /// Requests the values that the watchers at `slots` need up to revision `through`, unless a load for history is
+    /// open already.
+    pub(super) fn request_for_history(&mut self, slots: Vec<Slot>, through: i64, revisions: Vec<Revision>) {
+        const STREAK_GROWTH: usize = 4;
+
+        if self.loads.history.is_some() {
+            return;
+        }
+        self.loads.for_history.clear();
+
+        let streak = self.loads.streak.filter(|(slot, _)| slots.contains(slot));
+        let ahead_bytes = streak.map_or(0, |(_, bytes)| bytes).min(self.config.ahead_bytes_max);
+        let next_bytes = WATCH_LOAD_BYTES_MAX.max(ahead_bytes * STREAK_GROWTH);
+        self.loads.streak = slots.first().map(|slot| (*slot, next_bytes));
+
+        let mut keys = KeySet::default();
+        for filter in slots.iter().map(|slot| &self.watchers.get(*slot).filter).filter(|filter| filter.prev_kv) {
+            keys.add(&filter.range);
+        }
+        let ahead = (keys != KeySet::default()).then_some(Ahead {
+            keys,
+            next: Revision::new(through + 1, 0),
+            through: self.cursor,
+            bytes_left: ahead_bytes,
+            changes_left: WATCH_AHEAD_CHANGES_MAX,
+            slice_changes_max: self.config.slice_changes_max,
+        });
+
+        self.loads.history = Some(HistoryLoad { slots, through, is_complete: false });
+        self.loads.requested.push(Load { is_history: true, revisions, ahead, records: Loaded::new() });
+    }
+
     /// Takes the loads that [`WatchHub::settle`] has asked for.
     pub fn take_loads(&mut self) -> Vec<Load> {
         std::mem::take(&mut self.loads.requested)

@@ -4,8 +4,6 @@ use super::*;
 use crate::auth::users::Auth;
 use crate::limits::WATCH_STREAM_BYTES_MAX;
 use crate::mvcc::Mvcc;
-use crate::outcome::Fatal;
-use crate::store::Values;
 use crate::store::entry::{Entry, Head};
 use crate::types::MonoMillis;
 use crate::types::Revision;
@@ -37,14 +35,7 @@ pub(super) struct World {
 }
 
 /// The evicted records.
-#[derive(Default)]
-struct Evicted(BTreeMap<Revision, Record>);
-
-impl Values for Evicted {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        Ok(revisions.iter().map(|revision| self.0.get(revision).cloned()).collect())
-    }
-}
+type Evicted = BTreeMap<Revision, Record>;
 
 impl World {
     pub(super) fn new(config: Config) -> Self {
@@ -67,7 +58,7 @@ impl World {
         let changes = self.mvcc.changes(self.mvcc.flushed() + 1).filter(|change| change.resident);
         let heads: Vec<Head> =
             changes.map(|change| Entry::new(change.revision, change.tombstone, change.head).into()).collect();
-        self.database.0.extend(heads.iter().map(|head| (head.summary.revision, head.record.clone())));
+        self.database.extend(heads.iter().map(|head| (head.summary.revision, head.record.clone())));
 
         self.mvcc.set_flushed(self.mvcc.revision());
         self.mvcc.evict(&heads, 0);
@@ -110,7 +101,8 @@ impl World {
     /// Lets the hub do one slice. Returns whether it has more to do, and its responses with their streams.
     pub(super) fn step(&mut self) -> (bool, Vec<(u64, pb::WatchResponse)>) {
         let is_due = |load: &Load| !(load.is_history && self.holds_history);
-        for load in self.loads.extract_if(.., |load| is_due(load)) {
+        for mut load in self.loads.extract_if(.., |load| is_due(load)) {
+            while load.look_ahead(&self.mvcc) {}
             self.hub.feed(Input::Loaded(load.run(&self.database).unwrap()));
         }
 
@@ -220,6 +212,7 @@ pub(super) fn small() -> Config {
         total_bytes_max: usize::MAX,
         response_bytes_target: 300,
         slice_changes_max: 4,
+        ahead_bytes_max: 2_000,
     }
 }
 

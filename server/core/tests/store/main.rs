@@ -12,10 +12,10 @@ use mechi_core::outcome::Fatal;
 use mechi_core::recovery::restore::rebuild;
 use mechi_core::snapshot;
 use mechi_core::store::Values;
-use mechi_core::store::catalog::Stored;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::generation::{Generation, visit_unsealed};
 use mechi_core::store::in_memory::MemStore;
+use mechi_core::store::reader::Stored;
 use mechi_core::types::Revision;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
@@ -108,7 +108,9 @@ impl Run {
             Step::Evict => evict_all(&mut member.state.mvcc, 0, &member.catalog, &member.store),
             Step::Admit => {
                 let oldest = member.catalog.generations().next().map(Generation::first).unwrap_or_default();
-                let loaded = Stored(&member.catalog, &member.store).neighbours(oldest)?;
+                let revisions: Vec<_> = (0..8).map(|step| Revision::new(oldest.main + step, 0)).collect();
+                let found = Stored(&member.catalog, &member.store).find_all(&revisions)?;
+                let loaded = revisions.into_iter().zip(found).filter_map(|(at, record)| Some((at, record?)));
                 member.state.mvcc.admit(loaded, u64::MAX);
                 Ok(())
             }

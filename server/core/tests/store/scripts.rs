@@ -4,8 +4,8 @@
 use crate::member::Member;
 use mechi_core::disk::{self, Disk, File};
 use mechi_core::snapshot::{self, manifest::Manifest};
-use mechi_core::store::catalog::Stored;
 use mechi_core::store::in_memory::MemStore;
+use mechi_core::store::reader::Stored;
 use mechi_core::types::KeyRange;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;

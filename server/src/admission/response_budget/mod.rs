@@ -277,33 +277,6 @@ impl Outbox {
         }
     }
 
-    /// Runs a read, and counts the `bytes` of its result. Without room the result is dropped, so that it holds no
-    /// memory, and the read runs again once room is reserved.
-    pub async fn read<T, E, F: Future<Output = Result<T, E>>>(
-        self: &Arc<Self>,
-        read: impl Fn() -> F,
-        bytes: impl Fn(&T) -> usize,
-    ) -> Result<(T, Charge), E> {
-        let mut reserved: Option<Charge> = None;
-        loop {
-            let needed = {
-                let result = read().await?;
-                let needed = bytes(&result);
-                let charge = match reserved.take() {
-                    // The second result replaces the reservation even if it has grown, so no read runs three times.
-                    Some(_reservation) => Some(self.charge_lane(Kind::of(needed), needed)),
-                    None => self.try_charge(needed),
-                };
-                if let Some(charge) = charge {
-                    return Ok((result, charge));
-                }
-                needed
-            };
-
-            reserved = Some(Box::pin(self.charge(needed)).await);
-        }
-    }
-
     /// Counts a message of `bytes` without checking for room, because its producer, such as the watch hub, has already
     /// done so. `shared` is the part of `bytes` that [`Budget::share`] already counts in the budget.
     pub fn charge_admitted(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {

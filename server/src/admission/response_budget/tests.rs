@@ -4,7 +4,6 @@ use super::*;
 use crate::config::memory::Usage;
 use futures_util::FutureExt;
 use std::pin::pin;
-use std::sync::atomic::AtomicU32;
 
 const MIB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
@@ -40,20 +39,6 @@ fn a_connection_at_its_share_waits_and_stalls_neither_others_nor_its_own_small_r
     assert!(next.now_or_never().is_some());
     drop(held);
     assert_eq!((budget.used(), budget.waiting.load(SeqCst)), (0, 0));
-}
-
-#[test]
-fn a_read_without_room_holds_no_result_and_runs_once_more() {
-    let outbox = budget().outbox();
-    let (held, result) = (fill(&outbox), Arc::new(()));
-    let runs = AtomicU32::new(0);
-    let read = || std::future::ready(Ok::<_, ()>((runs.fetch_add(1, Relaxed), result.clone())));
-    let mut reading = pin!(outbox.read(read, |_| MIB));
-    assert!(reading.as_mut().now_or_never().is_none());
-    assert_eq!(Arc::strong_count(&result), 1);
-    drop(held);
-    let ((run, _), _charge) = reading.now_or_never().unwrap().unwrap();
-    assert_eq!((run, outbox.budget.used()), (1, MIB));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::api::grpc::frame::{self, Body, Messages};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::grpc::metadata::{Kind, Metadata};
 use crate::api::grpc::origin::Origin;
-use crate::api::grpc::range_body::{self, Encoded};
+use crate::api::grpc::range_body::Reply;
 use crate::api::grpc::response::{self, Failure, Interruption, Outflow, Pieces, Prepared, Responder};
 use crate::api::grpc::server::Server;
 use crate::api::grpc::session::Session;
@@ -20,15 +20,16 @@ use crate::api::grpc::slow_requests::{ResponseSummary, TimedRequest};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::windowed_range;
 use crate::auth::Credentials;
-use crate::member::handle::{Kvs, RangeReply};
+use crate::member::handle::{RangeReply, TxnReply};
 use crate::traffic::{Cost, Folders};
 use bytes::Bytes;
 use futures_util::{FutureExt, TryFutureExt};
 use http::HeaderMap;
 use mechi_core::auth::Caller;
 use mechi_core::auth::access::{Accesses, Checked};
+use mechi_core::command;
 use mechi_core::outcome::Error;
-use mechi_proto::etcdserverpb::{RangeRequest, RangeResponse, SnapshotRequest};
+use mechi_proto::etcdserverpb::{RangeRequest, SnapshotRequest, TxnRequest, TxnResponse};
 use prost::Message;
 use std::pin::pin;
 use std::sync::Arc;
@@ -56,7 +57,7 @@ impl Call {
     }
 
     /// Runs a method with one request and one response.
-    pub fn unary<Ctx, Req, Resp, H, F>(self, handler: H) -> impl Future<Output = ()>
+    pub async fn unary<Ctx, Req, Resp, H, F>(self, handler: H)
     where
         Ctx: From<Session>,
         Req: Message + Default + Accesses,
@@ -64,28 +65,30 @@ impl Call {
         H: FnOnce(Ctx, Req) -> F,
         F: Future<Output = Result<Resp, Status>>,
     {
-        self.charged(|ctx: Ctx, request| handler(ctx, request).map_ok(|response| Prepared { response, charge: None }))
-    }
-
-    /// Like [`Call::unary`], for a handler that may already have reserved its response's memory in the response budget.
-    /// Such a reservation is a *charge*.
-    pub async fn charged<Ctx, Req, Resp, H, F>(self, handler: H)
-    where
-        Ctx: From<Session>,
-        Req: Message + Default + Accesses,
-        Resp: Message + 'static,
-        H: FnOnce(Ctx, Req) -> F,
-        F: Future<Output = Result<Prepared<Resp>, Status>>,
-    {
         let Some((session, request, mut call)) = self.begin_unary::<Req>().await else { return };
 
-        let work = pin!(handler(session.into(), request));
-        let result = call.responder.wait_for(call.deadline, work).await;
-        let response_bytes = call.record(&result, ResponseSummary::of_message) as usize;
+        let result = call.responder.wait_for(call.deadline, pin!(handler(session.into(), request))).await;
+        call.finish(result);
+    }
 
-        match result {
-            Ok(prepared) => call.send_message(prepared, response_bytes),
-            Err(failure) => call.responder.fail(failure),
+    /// Runs `KV.Txn`, with the handler `read` if the txn only reads. That is done as for [`Call::range`].
+    pub async fn txn<W, R>(
+        self,
+        write: impl FnOnce(Session, TxnRequest) -> W,
+        read: impl FnOnce(Session, TxnRequest) -> R,
+    ) where
+        W: Future<Output = Result<TxnResponse, Status>>,
+        R: Future<Output = Result<Prepared<TxnReply>, Status>> + Send + 'static,
+    {
+        let Some((session, request, mut call)) = self.begin_unary::<TxnRequest>().await else { return };
+
+        if !command::is_read_only(&request) {
+            let result = call.responder.wait_for(call.deadline, pin!(write(session, request))).await;
+            call.finish(result);
+        } else if command::reads_list(&request) {
+            tokio::spawn(call.finish_read(Box::pin(read(session, request))));
+        } else {
+            Box::pin(call.finish_read(Box::pin(read(session, request)))).await;
         }
     }
 
@@ -98,9 +101,9 @@ impl Call {
         let Some((session, request, call)) = self.begin_unary::<RangeRequest>().await else { return };
 
         if request.range_end.is_empty() {
-            call.finish_range(pin!(handler(session, request))).await;
+            call.finish_read(pin!(handler(session, request))).await;
         } else {
-            tokio::spawn(call.finish_range(handler(session, request)));
+            tokio::spawn(call.finish_read(handler(session, request)));
         }
     }
 
@@ -287,9 +290,9 @@ struct UnaryCall {
 impl UnaryCall {
     /// Records the handler's result in the metrics, the log of slow requests and the traffic statistics. Returns the
     /// size of the response.
-    fn record<T>(&self, result: &Result<Prepared<T>, Failure>, summarize: impl FnOnce(&T) -> ResponseSummary) -> u64 {
+    fn record<T>(&self, result: &Result<T, Failure>, summarize: impl FnOnce(&T) -> ResponseSummary) -> u64 {
         let (code, summary) = match result {
-            Ok(prepared) => (Code::Ok, summarize(&prepared.response)),
+            Ok(response) => (Code::Ok, summarize(response)),
             Err(Failure::Status(status)) => (status.code(), ResponseSummary::default()),
             Err(Failure::Canceled) => (Code::Cancelled, ResponseSummary::default()),
         };
@@ -311,10 +314,16 @@ impl UnaryCall {
         summary.bytes
     }
 
-    /// Sends a response of `bytes`. If it is slow to encode or must wait for room in the budget, a new task sends it.
-    fn send_message<Resp: Message + 'static>(self, prepared: Prepared<Resp>, bytes: usize) {
-        let Prepared { response, charge } = prepared;
-        match charge.or_else(|| self.origin.outbox.try_charge(bytes)) {
+    /// Records the call, and sends its response. If that is slow to encode or must wait for room in the budget, a new
+    /// task sends it.
+    fn finish<Resp: Message + 'static>(self, result: Result<Resp, Failure>) {
+        let bytes = self.record(&result, ResponseSummary::of_message) as usize;
+        let response = match result {
+            Ok(response) => response,
+            Err(failure) => return self.responder.fail(failure),
+        };
+
+        match self.origin.outbox.try_charge(bytes) {
             Some(charge) if bytes <= SHARED_TASK_BYTES_MAX => self.encode_and_send(&response, charge),
             charge => {
                 tokio::spawn(self.send_when_charged(response, bytes, charge));
@@ -344,39 +353,30 @@ impl UnaryCall {
         }
     }
 
-    /// Waits for the handler of `KV.Range`, records the call, and sends the response.
-    async fn finish_range(mut self, work: impl Future<Output = Result<Prepared<RangeReply>, Status>>) {
+    /// Waits for the handler of a read, records the call, and sends the response.
+    async fn finish_read<R: Reply>(mut self, work: impl Future<Output = Result<Prepared<R>, Status>>) {
         let result = self.responder.wait_for(self.deadline, pin!(work)).await;
-        self.record(&result, ResponseSummary::of_range);
+        self.record(&result, |prepared| ResponseSummary::of_read(&prepared.response));
 
         match result {
-            Ok(Prepared { response, charge }) => self.send_range(response, charge),
+            Ok(Prepared { response, charge }) => self.send_read(response, charge),
             Err(failure) => self.responder.fail(failure),
         }
     }
 
-    /// Sends a range: in one buffer if its key-values are in memory, and otherwise as the client reads.
-    fn send_range(self, reply: RangeReply, charge: Option<Charge>) {
-        let header = self.server.member.header(reply.revision);
-        let outflow = match (reply, charge) {
+    /// Sends a reply: in one buffer if its key-values are in memory, and otherwise as the client reads.
+    fn send_read(self, reply: impl Reply, charge: Option<Charge>) {
+        let header = self.server.member.header(reply.revision());
+        let outflow = match (reply.encode(header), charge) {
+            (Err(status), _) => return self.responder.refuse(&status),
+            (Ok(body), charge) if body.lists.is_empty() => {
+                return self.responder.send_message(body.rest.into(), charge.unwrap_or_default());
+            }
+            (Ok(body), Some(charge)) => response::charged(body.into_pieces(), charge).into(),
             // The budget had no room, so read only as much at a time as the client's flow-control window accepts.
-            (RangeReply { kvs: Kvs::Lazy(reader), more, count, .. }, None) => {
-                let other_fields = RangeResponse { header: Some(header), kvs: Vec::new(), more, count };
-                windowed_range::range(reader, other_fields, self.origin.outbox.clone())
-            }
-            (reply, charge) => match range_body::encode(header, reply) {
-                Ok(Encoded::Whole(message)) => return self.responder.send_message(message, charge.unwrap_or_default()),
-                Ok(Encoded::Streamed(pieces)) => Ok(response::charged(pieces, charge.unwrap_or_default()).into()),
-                Err(status) => Err(status),
-            },
+            (Ok(body), None) => windowed_range::message(body, self.origin.outbox.clone()),
         };
-
-        match outflow {
-            Ok(outflow) => {
-                tokio::spawn(self.responder.send_stream(outflow, None));
-            }
-            Err(status) => self.responder.refuse(&status),
-        }
+        tokio::spawn(self.responder.send_stream(outflow, None));
     }
 }
 
@@ -412,7 +412,7 @@ mod tests {
     fn the_futures_of_frequent_calls_are_small() {
         let put = future_bytes(|call| call.unary(kv::put));
         let range = future_bytes(|call| call.range(kv::range));
-        let txn = future_bytes(|call| call.charged(kv::charged_txn));
+        let txn = future_bytes(|call| call.txn(kv::txn, kv::read_txn));
         println!("bytes of a call: put {put}, range {range}, txn {txn}");
         assert!(put.max(range).max(txn) <= 4 * 1024, "put {put}, range {range}, txn {txn}");
     }

@@ -6,13 +6,13 @@
 
 use crate::admission::fair_queue::{Class, Overload, Queues, Seats};
 use crate::api::grpc::limits::{CHUNK_BYTES, STREAM_FIRST_CHUNK_KEYS};
-use crate::api::grpc::range_body::{self, Chunks};
+use crate::api::grpc::range_body::{self, Chunks, Reply};
 use crate::api::grpc::response::{self, End, Outflow, Pieces, Prepared};
 use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
 use crate::api::grpc::windowed_range;
 use crate::config::limits::SEND_BUFFER_BYTES;
-use crate::member::handle::{Kvs, RangeReply};
+use crate::member::handle::{Delivery, Kvs, RangeReply, TxnReply};
 use crate::traffic::{Cost, Folders};
 use bytes::{Bytes, BytesMut};
 use futures_util::{TryStreamExt, stream};
@@ -25,9 +25,12 @@ use prost::Message;
 use std::collections::VecDeque;
 use std::time::Instant;
 
+/// The memory that a list takes while it is streamed from the store as one message.
+const STREAMING_BYTES: usize = CHUNK_BYTES + SEND_BUFFER_BYTES;
+
 /// `KV.Range`. The caller encodes a charged reply with `range_body`, and any other with `windowed_range`.
 pub async fn range(session: Session, request: pb::RangeRequest) -> Result<Prepared<RangeReply>, Status> {
-    charged_range(&session, &request, CHUNK_BYTES + SEND_BUFFER_BYTES).await
+    charged_range(&session, &request, STREAMING_BYTES).await
 }
 
 /// Reads a range, and charges it if the connection has room. If there is no room, the reply leaves the values in the
@@ -47,24 +50,52 @@ async fn charged_range(
     let _seat = admit_read(&queues, is_list).await?;
     let list_queues = is_list.then_some(&queues);
 
-    // If the reply gets no charge, the end of this block drops it and frees its values before the second read.
+    if let Some(prepared) = charge(session, member.range(&session.caller, request, list_queues).await?, streaming_bytes)
     {
-        let reply = member.range(&session.caller, request, list_queues).await?;
-        let held_bytes = match &reply.kvs {
-            Kvs::Ready(kvs) => range_body::framed_bytes(kvs) as usize,
-            Kvs::Lazy(reader) => streaming_bytes.max(reader.mean_bytes()).min(reader.framed_bytes() as usize),
-        };
-        let charge = session.origin.outbox.try_charge_range(held_bytes);
-        let holds_values = matches!(reply.kvs, Kvs::Ready(_));
-        if charge.is_some() || !holds_values {
-            return Ok(Prepared { response: reply, charge });
-        }
+        return Ok(prepared);
     }
 
     // Read again, and leave the values in the store. This read need not wait for a read index, because the first read
     // has done so.
-    let reply = Box::pin(member.reads().range_lazily(&session.caller, request, list_queues)).await?;
+    let reply = Box::pin(member.reads().list(&session.caller, request, list_queues, Delivery::Lazy)).await?;
     Ok(Prepared { response: reply, charge: None })
+}
+
+/// `KV.Txn`, for a txn that only reads. It needs no log entry, and is served like a range.
+pub async fn read_txn(session: Session, request: pb::TxnRequest) -> Result<Prepared<TxnReply>, Status> {
+    command::check_txn(&request, session.server.options.max_txn_ops)?;
+    let member = &session.server.member;
+
+    let is_list = command::reads_list(&request);
+    let queues = session.queues();
+    let _seat = admit_read(&queues, is_list).await?;
+    let list_queues = is_list.then_some(&queues);
+
+    let reply = member.read_txn(&session.caller, &request, list_queues);
+    if let Some(prepared) = charge(&session, reply.await?, STREAMING_BYTES) {
+        return Ok(prepared);
+    }
+    let reply = member.reads().txn(&session.caller, &request, list_queues, Delivery::Lazy).await?;
+    Ok(Prepared { response: reply, charge: None })
+}
+
+/// Charges a reply if the connection has room. Otherwise it drops a reply that holds values, and returns `None`.
+fn charge<R: Reply>(session: &Session, reply: R, streaming_bytes: usize) -> Option<Prepared<R>> {
+    let mut ready_bytes = 0;
+    // The lists of a txn are streamed one after the other.
+    let mut lazy_bytes = 0;
+    for range in reply.ranges() {
+        match &range.kvs {
+            Kvs::Ready(kvs) => ready_bytes += range_body::framed_bytes(kvs) as usize,
+            Kvs::Lazy(reader) => {
+                let held_bytes = streaming_bytes.max(reader.mean_bytes()).min(reader.framed_bytes() as usize);
+                lazy_bytes = lazy_bytes.max(held_bytes);
+            }
+        }
+    }
+
+    let charge = session.origin.outbox.try_charge_range(ready_bytes + lazy_bytes);
+    (charge.is_some() || ready_bytes == 0).then_some(Prepared { response: reply, charge })
 }
 
 /// Admits a read to the fair queues. The read of a single key gets its *seat*, the permit to run, right away. A list
@@ -102,30 +133,11 @@ pub async fn delete_range(
     }
 }
 
-/// `KV.Txn`. If the connection has no room for the response of a read-only txn, the response is dropped, and the txn
-/// runs again when there is room.
-pub async fn charged_txn(session: Session, request: pb::TxnRequest) -> Result<Prepared<pb::TxnResponse>, Status> {
-    if !command::is_read_only(&request) {
-        let response = txn(session, request).await?;
-        return Ok(Prepared { response, charge: None });
-    }
-
-    let read = session.origin.outbox.read(|| txn(session.clone(), request.clone()), Message::encoded_len);
-    let (response, charge) = Box::pin(read).await?;
-    Ok(Prepared { response, charge: Some(charge) })
-}
-
-/// Runs a txn. A read-only txn needs no log entry.
+/// `KV.Txn`, with the whole response in memory.
 pub async fn txn(session: Session, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
     let mut response = if command::is_read_only(&request) {
-        command::check_txn(&request, session.server.options.max_txn_ops)?;
-
-        let is_list = request.success.iter().chain(&request.failure).any(reads_list);
-        let queues = session.queues();
-        let _seat = admit_read(&queues, is_list).await?;
-        let list_queues = is_list.then_some(&queues);
-
-        Box::pin(session.server.member.read_txn(session.caller.clone(), request, list_queues)).await?
+        let reply = Box::pin(read_txn(session.clone(), request)).await?.response;
+        Box::pin(reply.into_response()).await?
     } else {
         match session.propose(Request::Txn(request)).await? {
             Response::Txn(response) => response,
@@ -135,10 +147,6 @@ pub async fn txn(session: Session, request: pb::TxnRequest) -> Result<pb::TxnRes
 
     session.fill_header(&mut response.header);
     Ok(response)
-}
-
-fn reads_list(op: &pb::RequestOp) -> bool {
-    matches!(&op.request, Some(pb::request_op::Request::RequestRange(range)) if !range.range_end.is_empty())
 }
 
 /// `KV.Compact`.

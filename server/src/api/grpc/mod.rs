@@ -209,7 +209,7 @@ impl Connection {
             "/etcdserverpb.KV/Range" => call.range(kv::range).boxed(),
             "/etcdserverpb.KV/Put" => call.unary(kv::put).boxed(),
             "/etcdserverpb.KV/DeleteRange" => call.unary(kv::delete_range).boxed(),
-            "/etcdserverpb.KV/Txn" => call.charged(kv::charged_txn).boxed(),
+            "/etcdserverpb.KV/Txn" => call.txn(kv::txn, kv::read_txn).boxed(),
             "/etcdserverpb.Lease/LeaseGrant" => call.unary(lease::grant).boxed(),
             "/etcdserverpb.Lease/LeaseRevoke" => call.unary(lease::revoke).boxed(),
             _ => {

@@ -1,7 +1,7 @@
-//! Encodes the response of a range without building a `RangeResponse`.
+//! Encodes the response of a range, or of a txn that only reads, without building its message.
 //!
 //! The store keeps key-values in wire form, and the other fields are known before the first key-value is read. So a
-//! response is written as a *head* (the field `header`), the key-values, and a *tail* (the fields `more` and `count`).
+//! range is written as a *head* (the field `header`), the key-values, and a *tail* (the fields `more` and `count`).
 //! A *framed* key-value is a key-value preceded by its protobuf tag and length.
 //!
 //! Key-values that are in memory become one buffer. A longer list is read chunk by chunk while it is sent, so a list of
@@ -15,7 +15,7 @@ use crate::api::grpc::limits::CHUNK_BYTES;
 use crate::api::grpc::response::{End, Pieces};
 use crate::api::grpc::status::Status;
 use crate::limits::COPY_BYTES_MAX;
-use crate::member::handle::{Kvs, RangeReply, Reader};
+use crate::member::handle::{Kvs, RangeReply, ReadAhead, Reader, TxnReply};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mechi_core::outcome::Error;
@@ -30,105 +30,181 @@ pub const KVS_TAG: u8 = 0x12;
 /// The tag of `RangeStreamResponse.range_response` (field 1, length-delimited).
 const RANGE_RESPONSE_TAG: u8 = 0x0a;
 
-/// A `RangeResponse` in wire form, with its gRPC prefix.
-pub enum Encoded {
-    /// One buffer.
-    Whole(Bytes),
-    /// Pieces, which are made as the client reads.
-    Streamed(Pieces),
-}
+/// The tags of `TxnResponse.responses` (field 3) and of `ResponseOp.response_range` (field 1).
+const RESPONSES_TAG: u8 = 0x1a;
+const RESPONSE_RANGE_TAG: u8 = 0x0a;
 
 /// The key-values of a list, chunk by chunk.
 pub type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Error>> + Send>>;
 
-/// Encodes a reply as a `RangeResponse`.
-///
-/// # Errors
-///
-/// The response is longer than gRPC allows.
-pub fn encode(header: pb::ResponseHeader, reply: RangeReply) -> Result<Encoded, Status> {
-    let head = pb::RangeResponse { header: Some(header), ..Default::default() };
-    let tail = pb::RangeResponse { more: reply.more, count: reply.count, ..Default::default() };
+/// A response that consists of ranges.
+pub trait Reply {
+    /// The store's revision, for the header.
+    fn revision(&self) -> i64;
 
-    match reply.kvs {
-        Kvs::Ready(kvs) => encode_whole(&head, &kvs, &tail).map(Encoded::Whole),
-        Kvs::Lazy(reader) => {
-            let remaining_bytes = reader.framed_bytes();
-            let rest = Rest { chunks: chunks(reader), remaining_bytes, tail: Some(tail.encode_to_vec().into()) };
-            encode_streamed(&head.encode_to_vec(), rest).map(Encoded::Streamed)
+    /// The ranges.
+    fn ranges(&self) -> &[RangeReply];
+
+    /// The number of keys for the log. As in etcd, it is 0 for a txn.
+    fn count(&self) -> i64;
+
+    /// Whether no compare has failed.
+    fn succeeded(&self) -> bool;
+
+    /// Encodes the response.
+    ///
+    /// # Errors
+    ///
+    /// It is longer than gRPC allows.
+    fn encode(self, header: pb::ResponseHeader) -> Result<Body, Status>;
+}
+
+impl Reply for RangeReply {
+    fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    fn ranges(&self) -> &[RangeReply] {
+        std::slice::from_ref(self)
+    }
+
+    fn count(&self) -> i64 {
+        self.count
+    }
+
+    fn succeeded(&self) -> bool {
+        true
+    }
+
+    fn encode(self, header: pb::ResponseHeader) -> Result<Body, Status> {
+        let range = Range::new(header, self);
+        let mut body = Body::begin(range.bytes(), range.lazy_bytes())?;
+        body.push(range);
+        Ok(body)
+    }
+}
+
+impl Reply for TxnReply {
+    fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    fn ranges(&self) -> &[RangeReply] {
+        &self.ranges
+    }
+
+    fn count(&self) -> i64 {
+        0
+    }
+
+    fn succeeded(&self) -> bool {
+        self.succeeded
+    }
+
+    fn encode(self, header: pb::ResponseHeader) -> Result<Body, Status> {
+        let head = pb::TxnResponse { header: Some(header), succeeded: self.succeeded, responses: Vec::new() };
+        // As in etcd, the header of an operation has only the revision.
+        let range_header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
+        let ranges: Vec<Range> = self.ranges.into_iter().map(|reply| Range::new(range_header, reply)).collect();
+
+        let ops_bytes: usize = ranges.iter().map(|range| framed_len(framed_len(range.bytes()))).sum();
+        let mut body = Body::begin(head.encoded_len() + ops_bytes, ranges.iter().map(Range::lazy_bytes).sum())?;
+        frame::put_message(&mut body.rest, &head, head.encoded_len());
+        for range in ranges {
+            put_field_prefix(&mut body.rest, RESPONSES_TAG, framed_len(range.bytes()));
+            put_field_prefix(&mut body.rest, RESPONSE_RANGE_TAG, range.bytes());
+            body.push(range);
         }
+        Ok(body)
     }
 }
 
-fn encode_whole(head: &pb::RangeResponse, kvs: &[Bytes], tail: &pb::RangeResponse) -> Result<Bytes, Status> {
-    let head_bytes = head.encoded_len();
-    let tail_bytes = tail.encoded_len();
-    let message_bytes = head_bytes + framed_bytes(kvs) as usize + tail_bytes;
-    let mut buffer = Vec::with_capacity(mechi_proto::PREFIX_BYTES + message_bytes);
-    frame::put_prefix(&mut buffer, message_bytes as u64)?;
+/// The parts of a `RangeResponse`, with their sizes.
+struct Range {
+    head: pb::RangeResponse,
+    head_bytes: usize,
+    kvs: Kvs,
+    kvs_bytes: usize,
+    tail: pb::RangeResponse,
+    tail_bytes: usize,
+}
 
-    frame::put_message(&mut buffer, head, head_bytes);
-    for kv in kvs {
-        put_kv(&mut buffer, kv);
+impl Range {
+    fn new(header: pb::ResponseHeader, reply: RangeReply) -> Self {
+        let head = pb::RangeResponse { header: Some(header), ..Default::default() };
+        let tail = pb::RangeResponse { more: reply.more, count: reply.count, ..Default::default() };
+        let (head_bytes, kvs_bytes, tail_bytes) = (head.encoded_len(), kvs_bytes(&reply) as usize, tail.encoded_len());
+        Self { head, head_bytes, kvs: reply.kvs, kvs_bytes, tail, tail_bytes }
     }
-    frame::put_message(&mut buffer, tail, tail_bytes);
 
-    debug_assert_eq!(buffer.len(), mechi_proto::PREFIX_BYTES + message_bytes, "the prefix has the message's length");
-    Ok(buffer.into())
+    fn bytes(&self) -> usize {
+        self.head_bytes + self.kvs_bytes + self.tail_bytes
+    }
+
+    fn lazy_bytes(&self) -> usize {
+        if matches!(self.kvs, Kvs::Lazy(_)) { self.kvs_bytes } else { 0 }
+    }
 }
 
-/// Returns a first piece with gRPC's prefix and `head`, followed by the pieces of `rest`.
-fn encode_streamed(head: &[u8], rest: Rest) -> Result<Pieces, Status> {
-    let tail_bytes = rest.tail.as_ref().map_or(0, Bytes::len);
-    let message_bytes = head.len() as u64 + rest.remaining_bytes + tail_bytes as u64;
-
-    let mut first_piece = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + head.len());
-    frame::put_prefix(&mut first_piece, message_bytes)?;
-    first_piece.extend_from_slice(head);
-
-    let pieces_by_chunk = stream::try_unfold(rest, async |mut rest| {
-        let pieces = rest.next().await?;
-        Ok::<_, End>(pieces.map(|pieces| (pieces, rest)))
-    });
-    let later_pieces = pieces_by_chunk.map_ok(|pieces| stream::iter(pieces.into_iter().map(Ok))).try_flatten();
-    Ok(Box::pin(stream::iter([Ok(first_piece.freeze())]).chain(later_pieces)))
+/// A response in wire form, with its gRPC prefix.
+pub struct Body {
+    /// The lists that are still to be read, each with the bytes that precede it.
+    pub lists: Vec<(Bytes, Reader)>,
+    /// The bytes after the last list. Without a list, they are the whole response.
+    pub rest: Vec<u8>,
 }
 
-/// The part of a streamed message that follows its head.
-struct Rest {
-    chunks: Chunks,
-    /// The bytes of framed key-values that the prefix has announced and that are still to come.
-    remaining_bytes: u64,
-    /// `None` once it has been returned.
-    tail: Option<Bytes>,
+impl Body {
+    /// Begins a message of `bytes`, of which `lazy_bytes` are read later.
+    fn begin(bytes: usize, lazy_bytes: usize) -> Result<Self, Status> {
+        let mut rest = Vec::with_capacity(mechi_proto::PREFIX_BYTES + bytes - lazy_bytes);
+        frame::put_prefix(&mut rest, bytes as u64)?;
+        Ok(Self { lists: Vec::new(), rest })
+    }
+
+    fn push(&mut self, range: Range) {
+        frame::put_message(&mut self.rest, &range.head, range.head_bytes);
+        match range.kvs {
+            Kvs::Ready(kvs) => kvs.iter().for_each(|kv| put_kv(&mut self.rest, kv)),
+            Kvs::Lazy(reader) => self.lists.push((std::mem::take(&mut self.rest).into(), reader)),
+        }
+        frame::put_message(&mut self.rest, &range.tail, range.tail_bytes);
+    }
+
+    /// The pieces of the response, which are made as the client reads.
+    pub fn into_pieces(self) -> Pieces {
+        let lists = stream::iter(self.lists).flat_map(|(head, reader)| {
+            let bytes = reader.framed_bytes();
+            stream::iter([Ok(head)]).chain(list_pieces(chunks(reader), bytes))
+        });
+        Box::pin(lists.chain(stream::iter([Ok(self.rest.into())])))
+    }
 }
 
-impl Rest {
-    /// Returns the pieces of the next chunk. After the last chunk it returns the tail once, and then `None`.
-    async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
-        let chunk = self.chunks.try_next().await.map_err(|error| End::Reset(error.to_string()))?;
-        let Some(kvs) = chunk else {
-            if self.remaining_bytes > 0 {
-                return Err(End::Reset(format!("the list ended with {} bytes left", self.remaining_bytes)));
-            }
-            return Ok(self.tail.take().map(|tail| vec![tail]));
+/// Frames the key-values of `chunks`, for which the prefix has announced `bytes`.
+fn list_pieces(chunks: Chunks, bytes: u64) -> Pieces {
+    let pieces_by_chunk = stream::try_unfold((chunks, bytes), async |(mut chunks, bytes_left)| {
+        let kvs = match chunks.try_next().await.map_err(|error| End::Reset(error.to_string()))? {
+            Some(kvs) => kvs,
+            None if bytes_left == 0 => return Ok(None),
+            None => return Err(End::Reset(format!("the list ended with {bytes_left} bytes left"))),
         };
 
         // Never send more than the prefix has announced: the client would parse the excess as its next message.
         let bytes = framed_bytes(&kvs);
-        if bytes > self.remaining_bytes {
-            return Err(End::Reset(format!("{bytes} bytes came with {} left", self.remaining_bytes)));
+        if bytes > bytes_left {
+            return Err(End::Reset(format!("{bytes} bytes came with {bytes_left} left")));
         }
-        self.remaining_bytes -= bytes;
-        Ok(Some(pieces(kvs)))
-    }
+        Ok(Some((pieces(kvs), (chunks, bytes_left - bytes))))
+    });
+    Box::pin(pieces_by_chunk.map_ok(|pieces| stream::iter(pieces.into_iter().map(Ok))).try_flatten())
 }
 
 /// The chunks of `reader`, until it ends or fails.
 pub fn chunks(reader: Reader) -> Chunks {
-    Box::pin(stream::try_unfold(reader, async |mut reader| {
-        let chunk = reader.next(CHUNK_BYTES).await?;
-        Ok(chunk.map(|chunk| (chunk.kvs, reader)))
+    Box::pin(stream::try_unfold(ReadAhead::new(reader, CHUNK_BYTES), async |mut list| {
+        let kvs = list.next().await?;
+        Ok(kvs.map(|kvs| (kvs, list)))
     }))
 }
 
@@ -139,7 +215,7 @@ pub fn pieces(kvs: Vec<Bytes>) -> Vec<Bytes> {
 
     let mut pieces = Vec::new();
     for kv in kvs {
-        put_kv_prefix(&mut buffer, kv.len());
+        put_field_prefix(&mut buffer, KVS_TAG, kv.len());
         if kv.len() <= COPY_BYTES_MAX {
             buffer.extend_from_slice(&kv);
         } else {
@@ -165,13 +241,13 @@ pub fn stream_head(bytes: u64) -> Result<BytesMut, Status> {
 
 /// Appends a framed key-value.
 pub fn put_kv(buffer: &mut impl BufMut, kv: &[u8]) {
-    put_kv_prefix(buffer, kv.len());
+    put_field_prefix(buffer, KVS_TAG, kv.len());
     buffer.put_slice(kv);
 }
 
-/// Appends the tag and the length of a key-value.
-fn put_kv_prefix(buffer: &mut impl BufMut, bytes: usize) {
-    buffer.put_u8(KVS_TAG);
+/// Appends the tag and the length of a field.
+fn put_field_prefix(buffer: &mut impl BufMut, tag: u8, bytes: usize) {
+    buffer.put_u8(tag);
     encode_varint(bytes as u64, buffer);
 }
 
@@ -222,11 +298,8 @@ mod tests {
     }
 
     /// Streams `chunks` under the announced length `left`; the bytes so far and how it ended.
-    fn stream(chunks: Vec<Result<Vec<Bytes>, Error>>, left: u64, more: bool, count: i64) -> (Bytes, Option<End>) {
-        let head = pb::RangeResponse { header: Some(header()), ..Default::default() }.encode_to_vec();
-        let tail = pb::RangeResponse { more, count, ..Default::default() }.encode_to_vec();
-        let rest = Rest { chunks: Box::pin(stream::iter(chunks)), remaining_bytes: left, tail: Some(tail.into()) };
-        let mut pieces = encode_streamed(&head, rest).unwrap();
+    fn stream(chunks: Vec<Result<Vec<Bytes>, Error>>, left: u64) -> (Bytes, Option<End>) {
+        let mut pieces = list_pieces(Box::pin(stream::iter(chunks)), left);
         let mut sent = BytesMut::new();
         loop {
             match pieces.try_next().now_or_never().expect("nothing is waited for") {
@@ -248,13 +321,13 @@ mod tests {
             let kvs: Vec<Bytes> =
                 values.iter().enumerate().map(|(i, bytes)| wire(format!("key{i}").as_bytes(), *bytes)).collect();
             let reply = RangeReply { revision: 300, count, more, kvs: Kvs::Ready(kvs.clone()) };
-            let Ok(Encoded::Whole(gathered)) = encode(header(), reply) else { panic!("gathered lists are one buffer") };
-            prop_assert_eq!(decode(gathered.clone()), expected(&kvs, more, count));
+            let gathered = reply.encode(header()).unwrap().rest;
+            prop_assert_eq!(decode(gathered.into()), expected(&kvs, more, count));
 
             let chunks = kvs.chunks(chunk_keys).map(|chunk| Ok(chunk.to_vec())).collect();
-            let (streamed, end) = stream(chunks, framed_bytes(&kvs), more, count);
+            let (streamed, end) = stream(chunks, framed_bytes(&kvs));
             prop_assert!(end.is_none());
-            prop_assert_eq!(streamed, gathered);
+            prop_assert_eq!(pb::RangeResponse::decode(streamed).unwrap().kvs, expected(&kvs, more, count).kvs);
         }
     }
 
@@ -270,14 +343,14 @@ mod tests {
     fn a_reader_that_fails_midway_resets_the_stream() {
         let kvs = vec![wire(b"a", 10), wire(b"b", 10)];
         let chunks = vec![Ok(vec![kvs[0].clone()]), Err(Error::Compacted)];
-        let (_, end) = stream(chunks, framed_bytes(&kvs), false, 2);
+        let (_, end) = stream(chunks, framed_bytes(&kvs));
         assert!(matches!(end, Some(End::Reset(_))), "{end:?}");
     }
 
     #[test]
     fn a_list_shorter_than_announced_resets_the_stream() {
         let kvs = vec![wire(b"a", 10)];
-        let (_, end) = stream(vec![Ok(kvs.clone())], framed_bytes(&kvs) + 1, false, 1);
+        let (_, end) = stream(vec![Ok(kvs.clone())], framed_bytes(&kvs) + 1);
         assert!(matches!(end, Some(End::Reset(_))), "{end:?}");
     }
 
@@ -285,15 +358,14 @@ mod tests {
     fn a_list_longer_than_announced_resets_the_stream_before_its_excess() {
         let kvs = vec![wire(b"a", 10), wire(b"b", 10)];
         let chunks = vec![Ok(vec![kvs[0].clone()]), Ok(vec![kvs[1].clone()])];
-        let (sent, end) = stream(chunks, framed_bytes(&kvs) - 1, false, 2);
+        let (sent, end) = stream(chunks, framed_bytes(&kvs) - 1);
         assert!(matches!(end, Some(End::Reset(_))), "{end:?}");
         assert!(sent.ends_with(&kvs[0]));
     }
 
     #[test]
     fn an_answer_above_two_gibibytes_is_refused_before_its_first_byte() {
-        let rest = Rest { chunks: Box::pin(stream::empty()), remaining_bytes: 1 << 31, tail: Some(Bytes::new()) };
-        let refused = encode_streamed(&[], rest).err().expect("no client could take it");
+        let refused = Body::begin(1 << 31, 1 << 31).err().expect("no client could take it");
         assert_eq!(refused.text(), "grpc: trying to send message larger than max (2147483648 vs. 2147483647)");
     }
 }

@@ -7,8 +7,7 @@
 //! password.
 
 use crate::api::grpc::limits::{DESCRIPTION_BYTES_MAX, KEPT_REQUEST_BYTES_MAX};
-use crate::api::grpc::range_body;
-use crate::member::handle::RangeReply;
+use crate::api::grpc::range_body::{self, Reply};
 use crate::telemetry::logs::timestamp;
 use crate::telemetry::metrics::grpc::Method;
 use bytes::Bytes;
@@ -74,7 +73,7 @@ pub struct ResponseSummary {
 }
 
 impl ResponseSummary {
-    /// Summarizes the response of any method but Range.
+    /// Summarizes a response that is a whole message.
     pub fn of_message<M: Message + 'static>(response: &M) -> Self {
         let any: &dyn Any = response;
         let count = any.downcast_ref::<pb::DeleteRangeResponse>().map_or(0, |delete| delete.deleted);
@@ -82,9 +81,10 @@ impl ResponseSummary {
         Self { count, bytes: response.encoded_len() as u64, succeeded }
     }
 
-    /// Summarizes the response of Range. Only its key-values count for its size.
-    pub fn of_range(reply: &RangeReply) -> Self {
-        Self { count: reply.count, bytes: range_body::kvs_bytes(reply), succeeded: true }
+    /// Summarizes the response of a read. Only its key-values count for its size.
+    pub fn of_read(reply: &impl Reply) -> Self {
+        let bytes = reply.ranges().iter().map(range_body::kvs_bytes).sum();
+        Self { count: reply.count(), bytes, succeeded: reply.succeeded() }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Sends a range for which the budget of unsent responses has no room.
+//! Sends a range, or a txn that only reads, for which the budget of unsent responses has no room.
 //!
 //! Such a range must not wait for room, because that could deadlock: the room may be held by other streams of the same
 //! client, which will read them only after this range. Instead, the range is read step by step at its pinned revision,
@@ -9,13 +9,12 @@
 //! soon as the budget has room for the remainder, the remainder is sent at once.
 
 use crate::admission::response_budget::Outbox;
-use crate::api::grpc::frame;
-use crate::api::grpc::range_body;
+use crate::api::grpc::range_body::{self, Body};
 use crate::api::grpc::response::{End, Outflow, Window};
 use crate::api::grpc::status::Status;
 use crate::member::handle::Reader;
-use bytes::{Bytes, BytesMut};
-use futures_util::{TryStreamExt, stream};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use mechi_proto::etcdserverpb as pb;
 use prost::Message;
 use std::sync::Arc;
@@ -23,38 +22,33 @@ use std::sync::Arc;
 /// The maximum size of what precedes the key-values in a `RangeStreamResponse`: gRPC's prefix, a tag and a length.
 const STREAM_HEAD_BYTES: usize = 16;
 
-/// Sends the key-values of `reader` as one `RangeResponse`; `other_fields` has everything else.
-///
-/// # Errors
-///
-/// The response is longer than gRPC allows.
-pub(super) fn range(
-    reader: Reader,
-    mut other_fields: pb::RangeResponse,
-    outbox: Arc<Outbox>,
-) -> Result<Outflow, Status> {
-    let header = pb::RangeResponse { header: other_fields.header.take(), ..Default::default() }.encode_to_vec();
-    let tail = other_fields.encode_to_vec();
-
-    let mut head = BytesMut::new();
-    frame::put_prefix(&mut head, (header.len() + tail.len()) as u64 + reader.framed_bytes())?;
-    head.extend_from_slice(&header);
-    Ok(outflow(reader, Framing::OneMessage { head: head.freeze() }, tail.into(), outbox))
+/// Sends a response that has a list as one message.
+pub(super) fn message(body: Body, outbox: Arc<Outbox>) -> Outflow {
+    let framing = |(at, (head, reader))| (Framing::OneMessage { head, has_begun: at > 0 }, reader);
+    outflow(body.lists.into_iter().enumerate().map(framing).collect(), body.rest.into(), outbox)
 }
 
 /// Sends the key-values of `reader` as `RangeStreamResponse`s. The last message also contains `other_fields`.
 pub(super) fn range_stream(reader: Reader, other_fields: &pb::RangeResponse, outbox: Arc<Outbox>) -> Outflow {
-    outflow(reader, Framing::MessagePerChunk, other_fields.encode_to_vec().into(), outbox)
+    outflow(vec![(Framing::MessagePerChunk, reader)], other_fields.encode_to_vec().into(), outbox)
 }
 
-fn outflow(reader: Reader, framing: Framing, tail: Bytes, outbox: Arc<Outbox>) -> Outflow {
+/// Sends the lists one after the other, and then `tail`.
+fn outflow(lists: Vec<(Framing, Reader)>, tail: Bytes, outbox: Arc<Outbox>) -> Outflow {
     let window = Window::default();
-    let remaining_bytes = reader.framed_bytes();
-    let sender = Sender { reader, outbox, window: window.clone(), framing, tail, remaining_bytes, chunk_offset: 0 };
+    let sender = |(framing, reader): (Framing, Reader)| {
+        let remaining_bytes = reader.framed_bytes();
+        let (outbox, window) = (outbox.clone(), window.clone());
+        Sender { reader, outbox, window, framing, tail: None, remaining_bytes, chunk_offset: 0 }
+    };
+    let mut senders: Vec<Sender> = lists.into_iter().map(sender).collect();
+    senders.last_mut().expect("the response has a list").tail = Some(tail);
 
-    let steps = stream::try_unfold(sender, async |mut sender| {
-        let Some(pieces) = sender.next().await? else { return Ok::<_, End>(None) };
-        Ok(Some((stream::iter(pieces.into_iter().map(Ok)), sender)))
+    let steps = stream::iter(senders).flat_map(|sender| {
+        stream::try_unfold(sender, async |mut sender| {
+            let Some(pieces) = sender.next().await? else { return Ok::<_, End>(None) };
+            Ok(Some((stream::iter(pieces.into_iter().map(Ok)), sender)))
+        })
     });
     Outflow { pieces: Box::pin(steps.try_flatten()), window: Some(window) }
 }
@@ -64,6 +58,8 @@ enum Framing {
     /// All key-values go into one message. `head` precedes the first key-value, and is cleared once it has been sent.
     OneMessage {
         head: Bytes,
+        /// Whether a part of the message has been sent.
+        has_begun: bool,
     },
     MessagePerChunk,
 }
@@ -74,8 +70,8 @@ struct Sender {
     outbox: Arc<Outbox>,
     window: Window,
     framing: Framing,
-    /// The encoded fields that follow the last key-value.
-    tail: Bytes,
+    /// The encoded fields that follow the last key-value, if this list ends the response.
+    tail: Option<Bytes>,
     /// The size of the key-values that have not been sent completely, including their tags and lengths.
     remaining_bytes: u64,
     /// How many bytes of the current chunk, including its framing, have been sent. A chunk is only ever sent in part if
@@ -120,24 +116,29 @@ impl Sender {
 
         self.remaining_bytes = remaining_bytes;
         self.chunk_offset = 0;
-        if let Framing::OneMessage { head } = &mut self.framing {
+        if let Framing::OneMessage { head, has_begun } = &mut self.framing {
             head.clear();
+            *has_begun = true;
+        }
+        if remaining_bytes == 0 && self.tail.is_some() {
+            self.window.finish();
         }
         Ok(Some(pieces))
     }
 
     fn framing_bytes_max(&self) -> usize {
+        let tail_bytes = self.tail.as_ref().map_or(0, Bytes::len);
         match &self.framing {
-            Framing::OneMessage { head } => head.len() + self.tail.len(),
-            Framing::MessagePerChunk => STREAM_HEAD_BYTES + self.tail.len(),
+            Framing::OneMessage { head, .. } => head.len() + tail_bytes,
+            Framing::MessagePerChunk => STREAM_HEAD_BYTES + tail_bytes,
         }
     }
 
     /// Returns a chunk's key-values in wire form, between the head and the tail that belong to this chunk.
     fn frame(&self, kvs: Vec<Bytes>, kvs_bytes: u64, is_last: bool) -> Result<Vec<Bytes>, Status> {
-        let tail = if is_last { self.tail.clone() } else { Bytes::new() };
+        let tail = self.tail.clone().filter(|_| is_last).unwrap_or_default();
         let head = match &self.framing {
-            Framing::OneMessage { head } => head.clone(),
+            Framing::OneMessage { head, .. } => head.clone(),
             Framing::MessagePerChunk => range_body::stream_head(kvs_bytes + tail.len() as u64)?.freeze(),
         };
         Ok([vec![head], range_body::pieces(kvs), vec![tail]].concat())
@@ -146,8 +147,8 @@ impl Sender {
     /// Chooses how to end the call after the error `status`. Within a message, only a reset tells the client that the
     /// rest will not come.
     fn fail(&self, status: Status) -> End {
-        let is_head_sent = matches!(&self.framing, Framing::OneMessage { head } if head.is_empty());
-        let is_within_message = is_head_sent || self.chunk_offset > 0;
+        let is_within_message =
+            matches!(self.framing, Framing::OneMessage { has_begun: true, .. }) || self.chunk_offset > 0;
         if is_within_message { End::Reset(status.to_string()) } else { End::Status(status) }
     }
 }

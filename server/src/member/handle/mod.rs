@@ -16,13 +16,13 @@ use crate::config::limits::HEALTH_READ_TIMEOUT;
 use crate::etcd_files::export::Export;
 use crate::etcd_files::{Exports, Records};
 use crate::keeper::Keeper;
-use crate::limits::{LEADERLESS_TIMEOUTS_MAX, READY_BYTES_MAX};
+use crate::limits::LEADERLESS_TIMEOUTS_MAX;
 use crate::member::quota::QuotaGuard;
 use crate::peer::Peers;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
-pub use crate::read::{Chunk, Kvs, RangeReply, Reader};
-use crate::read::{Reads, list_seat};
+use crate::read::Reads;
+pub use crate::read::{Chunk, Delivery, Kvs, RangeReply, ReadAhead, Reader, TxnReply};
 use crate::storage::health::DiskHealth;
 use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
@@ -31,17 +31,13 @@ use crate::tls::Tls;
 use crate::traffic::{Address, Traffic};
 use crate::watch::Watches;
 pub use crate::watch::{WatchMessage, WatchStream};
-use mechi_core::apply::cold_values;
-use mechi_core::apply::state::State;
-use mechi_core::apply::{Counts, txn};
 use mechi_core::auth::Caller;
 use mechi_core::auth::access::{Access, Accesses, Checked};
 use mechi_core::effect::RoleKind;
 use mechi_core::mvcc::{HashJob, Item};
 use mechi_core::outcome::{Error, Fatal, Response};
-use mechi_core::store::Prefetched;
+use mechi_core::types::MemberId;
 use mechi_core::types::stamp::Stamp;
-use mechi_core::types::{KeyRange, MemberId};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::{Change, HistoryRequest, HistoryResponse};
 use mechi_proto::mechipb::command::Request;
@@ -289,53 +285,20 @@ impl MemberHandle {
     /// Serves a read-only txn, which is one whose branches contain nothing but ranges.
     pub async fn read_txn(
         &self,
-        caller: Caller,
-        request: pb::TxnRequest,
+        caller: &Caller,
+        request: &pb::TxnRequest,
         queues: Option<&Arc<Queues>>,
-    ) -> Result<pb::TxnResponse, Error> {
-        if !mechi_core::command::is_serializable(&request) {
+    ) -> Result<TxnReply, Error> {
+        if !mechi_core::command::is_serializable(request) {
             self.linearize().await?;
         }
-        let _seat = list_seat(queues).await;
+        let reply = self.0.reads.txn(caller, request, queues, Delivery::Gathered).await?;
 
-        // The answer is a single message in memory, so its greatest possible size is reserved first.
-        let response_bytes_max = {
-            let state = self.0.reads.state.read();
-            state.permit(&caller, &request)?;
-            txn_response_bytes_max(&state, &request)
-        };
-        let _reservation = self.0.reads.reserve(response_bytes_max).await;
-
-        // Only a few reads may use the store at a time. A large txn would hold its turn for long and stall other reads,
-        // so it bypasses that limit. The memory reservation above limits such txns instead.
-        let turn = if response_bytes_max <= READY_BYTES_MAX { Some(self.0.reads.store_turn().await) } else { None };
-        let reads = self.0.reads.clone();
-        let read = move || {
-            let _turn = turn;
-
-            // Fetch the values that are not in memory, without the state's lock.
-            let cold = cold_values::of_txn(&reads.state.read().mvcc, &request);
-            let values = Prefetched::new(&*reads.values, &cold)?;
-
-            // The permissions may have changed meanwhile, so they are checked again.
-            let state = reads.state.read();
-            if let Err(refused) = state.permit(&caller, &request) {
-                return Ok(Err(refused));
-            }
-            let response = txn::read(&state, &request, &values);
-            drop(state);
-
-            // Offer the fetched values to the cache.
-            reads.admit(values.into_records().inspect(|(_, record)| record.touch()).collect());
-            response
-        };
-        let response = self.blocking(read).await??;
-
-        let mut counts = Counts::default();
-        counts.txn(&response);
-        self.0.metrics.mvcc.range_total.inc_by(counts.ranges);
-        self.0.metrics.mvcc.txn_total.inc_by(counts.txns);
-        self.unless_store_lost(response)
+        // As in etcd, a txn with one operation counts only as that operation.
+        let ranges = reply.ranges.len() as u64;
+        self.0.metrics.mvcc.range_total.inc_by(ranges);
+        self.0.metrics.mvcc.txn_total.inc_by(u64::from(ranges > 1));
+        self.unless_store_lost(reply)
     }
 
     /// Compacts; with `physical` it answers once the old revisions are removed from memory.
@@ -611,17 +574,4 @@ impl MemberHandle {
 /// Permits a request that needs only an authenticated caller, and denies any other.
 fn permit_any_user(request: &impl Accesses) -> Result<(), Error> {
     request.accesses(&mut |access| if access == Access::User { Ok(()) } else { Err(Error::PermissionDenied) })
-}
-
-/// The bytes of all keys and values in the ranges of both branches of `txn`.
-fn txn_response_bytes_max(state: &State, txn: &pb::TxnRequest) -> u64 {
-    let mut bytes = 0;
-    for operation in txn.success.iter().chain(&txn.failure) {
-        if let Some(pb::request_op::Request::RequestRange(range)) = &operation.request
-            && !range.count_only
-        {
-            bytes += state.mvcc.totals(&KeyRange::new(&range.key, &range.range_end)).framed_bytes;
-        }
-    }
-    bytes
 }

@@ -129,15 +129,18 @@ impl Store for Overlay<'_> {
         Ok(())
     }
 
-    fn read(&self, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
+    fn read_into(&self, id: u64, blocks: Range<u32>, bytes: &mut Vec<u8>) -> Result<bool, Fatal> {
         // The blocks of a frame are appended together, so they are all in one place.
         let in_memory = self.in_memory.borrow();
         if !in_memory.contains_key(&(id, blocks.start)) {
-            return self.store_of(id).read(id, blocks);
+            return self.store_of(id).read_into(id, blocks, bytes);
         }
 
-        let found: Option<Vec<&[u8]>> = blocks.map(|number| in_memory.get(&(id, number)).map(Vec::as_slice)).collect();
-        Ok(found.map(|blocks| blocks.concat()))
+        for number in blocks {
+            let Some(block) = in_memory.get(&(id, number)) else { return Ok(false) };
+            bytes.extend_from_slice(block);
+        }
+        Ok(true)
     }
 
     /// The overlay need not be durable, so sealing serves only to free sled's memory. It is skipped once the disk is

@@ -1,7 +1,7 @@
 //! The database's folder: a folder for each generation, and the checkpoint.
 //!
 //! sled may panic or hang where other libraries return an error. So all calls to sled run on worker threads, and the
-//! caller waits for the result with a timeout.
+//! caller waits for the result with a timeout. A read normally needs no call: it reads sled's file on its own thread.
 //!
 //! After a hang or a failed write, the store is *lost*: every later call fails with the reason of the first failure. A
 //! hang does not mean that the files are damaged. A failed read does not mark the store as lost, because the records
@@ -9,8 +9,8 @@
 //!
 //! sled never calls fsync. A generation is durable only once it is sealed.
 
-use super::open_generations::OpenGenerations;
-use super::sled::{Blocks, LOG, Sled, wait_until_closed};
+use super::open_generations::{Generation, OpenGenerations};
+use super::sled::{LOG, Sled, wait_until_closed};
 use super::timeouts;
 use super::workers::Workers;
 use crate::failpoint::failpoint;
@@ -25,7 +25,7 @@ use mechi_core::snapshot;
 use mechi_core::store::Store;
 use mechi_core::store::entry::Entry;
 use mechi_core::types::Revision;
-use parking_lot::{Mutex, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::ops::{Range, RangeInclusive};
@@ -220,15 +220,20 @@ impl SledStore {
         call: impl FnOnce(&Sled) -> io::Result<T> + Send + 'static,
     ) -> Result<T, CallError> {
         let generation = self.generations.get_or_insert(id);
+        let sled = self.opened(id, &generation).map_err(CallError::Lost)?;
+        let shared = sled.clone();
+        self.run(STORE_TIMEOUT, move || call(&shared))
+    }
+
+    /// Opens a generation if need be. It is not sealed or closed while the result exists.
+    fn opened<'a>(&self, id: u64, generation: &'a Generation) -> Result<MappedRwLockReadGuard<'a, Sled>, Fatal> {
         let mut guard = generation.sled.read();
         if guard.is_none() {
             drop(guard);
             let open = if self.may_write.load(Relaxed) { Sled::open } else { Sled::open_by_offsets };
-            guard = self.ensure_open(id, generation.sled.write(), open).map_err(CallError::Lost)?;
+            guard = self.ensure_open(id, generation.sled.write(), open)?;
         }
-
-        let sled = guard.clone().expect("the generation was opened above");
-        self.run(STORE_TIMEOUT, move || call(&sled))
+        Ok(RwLockReadGuard::map(guard, |sled| sled.as_ref().expect("the generation was opened above")))
     }
 
     /// Opens a generation with `open`, unless another thread has opened it first.
@@ -296,24 +301,27 @@ impl Store for SledStore {
         Ok(())
     }
 
-    fn read(&self, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
-        let may_write = self.may_write.load(Relaxed);
-        let read = move |sled: &Sled| {
-            failpoint!("engine_read");
-            if may_write { sled.read(blocks) } else { sled.read_by_offsets(blocks) }
-        };
-        let found = match self.run_on(id, read) {
-            Ok(found) => Some(found),
-            Err(CallError::Failed(_)) => None,
-            Err(CallError::Lost(fatal)) => return Err(fatal),
-        };
+    fn read_into(&self, id: u64, blocks: Range<u32>, bytes: &mut Vec<u8>) -> Result<bool, Fatal> {
+        self.check()?;
+        failpoint!("engine_read");
         self.reads.fetch_add(1, Relaxed);
 
-        let Some(Blocks { bytes, cached_bytes }) = found else { return Ok(None) };
-        if cached_bytes > 0 {
-            self.generations.count_cached(id, cached_bytes, &self.workers);
+        let generation = self.generations.get_or_insert(id);
+        let sled = self.opened(id, &generation)?;
+        let is_found = guarded(|| sled.read_by_offsets(blocks.clone(), bytes)).unwrap_or(false);
+        drop(sled);
+        if is_found || !self.may_write.load(Relaxed) {
+            return Ok(is_found);
         }
-        Ok(Some(bytes))
+
+        // The blocks are damaged, or are still in sled's buffer.
+        *bytes = match self.run_on(id, move |sled| sled.read(blocks)) {
+            Ok(found) => found,
+            Err(CallError::Failed(_)) => return Ok(false),
+            Err(CallError::Lost(fatal)) => return Err(fatal),
+        };
+        self.generations.count_cached(id, bytes.len(), &self.workers);
+        Ok(true)
     }
 
     fn read_ahead(&self, id: u64, blocks: Range<u32>) {

@@ -9,13 +9,14 @@ mod generations;
 pub(crate) use self::sled::LOG;
 pub use generations::SledStore;
 
-use crate::limits::STORE_LOAD_RECORDS;
+use crate::limits::KEPT_FRAME_BUFFER_BYTES_MAX;
 use mechi_core::outcome::Fatal;
-use mechi_core::store::Values;
-use mechi_core::store::catalog::{Catalog, Stored};
+use mechi_core::store::catalog::Catalog;
+use mechi_core::store::reader::Reading;
+use mechi_core::store::{Buffers, Values, Visit};
 use mechi_core::types::Revision;
-use mechi_core::types::record::Record;
 use parking_lot::RwLock;
+use std::cell::Cell;
 
 /// The store with its catalog.
 #[derive(Debug)]
@@ -28,32 +29,19 @@ pub struct Database {
 }
 
 impl Values for Database {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        // Look the revisions up in ascending order. Neighbouring revisions share a block, which is then read only once.
-        let mut order: Vec<usize> = (0..revisions.len()).collect();
-        order.sort_unstable_by_key(|position| revisions[*position]);
+    fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
+        thread_local!(static BUFFERS: Cell<Buffers> = Cell::default());
 
-        // The catalog's lock is released after each batch, so that the keeper does not wait for a long read.
-        let mut records = vec![None; revisions.len()];
-        for positions in order.chunks(STORE_LOAD_RECORDS) {
-            let wanted: Vec<Revision> = positions.iter().map(|position| revisions[*position]).collect();
-            let found = Stored(&self.catalog.read(), &self.store).find_all(&wanted)?;
-            debug_assert_eq!(found.len(), wanted.len(), "the catalog answers for each revision");
-
-            for (position, record) in positions.iter().zip(found) {
-                records[*position] = record;
-            }
+        let mut buffers = BUFFERS.take();
+        let mut reading = Reading::new(revisions);
+        while !reading.is_done() {
+            // The catalog's lock is released after each step, so that the keeper does not wait for a long read.
+            reading.step(&self.catalog.read(), &self.store, &mut buffers, visit)?;
         }
-        Ok(records)
-    }
 
-    fn read_ahead(&self, revisions: &[Revision]) {
-        for batch in revisions.chunks(STORE_LOAD_RECORDS) {
-            Stored(&self.catalog.read(), &self.store).read_ahead(batch);
+        if buffers.bytes() <= KEPT_FRAME_BUFFER_BYTES_MAX {
+            BUFFERS.set(buffers);
         }
-    }
-
-    fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
-        Stored(&self.catalog.read(), &self.store).neighbours(revision)
+        Ok(())
     }
 }

@@ -5,7 +5,7 @@ use mechi_core::apply::state::State;
 use mechi_core::mvcc::Retained;
 use mechi_core::recovery::restore;
 use mechi_core::store::Values;
-use mechi_core::store::catalog::Stored;
+use mechi_core::store::reader::Stored;
 use proptest::prelude::*;
 
 /// A put or a delete of a key, or with key 0 a compaction.

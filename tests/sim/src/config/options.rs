@@ -231,7 +231,7 @@ impl Options {
             budget: MemoryBudget { limit: self.resident_bytes },
             flush_bytes: self.flush_bytes,
             flush_age: election_timeout * 2,
-            value_ages: [Duration::ZERO, election_timeout, election_timeout * 4],
+            value_ages: [Duration::ZERO, election_timeout * 4],
             slice_keys: (1, 64),
             sweep_lag_max: 8,
             snapshot_log_bytes: self.snapshot_log_bytes,

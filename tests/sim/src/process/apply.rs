@@ -5,7 +5,7 @@ use crate::clients::operation::Outcome;
 use crate::invariants::raft::RaftChecker;
 use crate::tested_core::apply::{AnswerTo, Outcomes, apply};
 use crate::tested_core::input::Input;
-use crate::tested_core::store::catalog::Stored;
+use crate::tested_core::store::reader::Stored;
 use crate::tested_core::types::MonoMillis;
 use crate::tested_core::watch::Input as HubInput;
 use crate::violation::{Checked, context};
@@ -79,7 +79,8 @@ impl Process {
 
     /// Does a bounded part of the watch hub's work, and returns its responses.
     pub(crate) fn step_hub(&mut self) -> Checked<Vec<Output>> {
-        for load in std::mem::take(&mut self.hub_loads) {
+        for mut load in std::mem::take(&mut self.hub_loads) {
+            while load.look_ahead(&self.state.mvcc) {}
             let loaded = load.run(&self.values()).map_err(context("load"))?;
             self.hub.feed(HubInput::Loaded(loaded));
         }

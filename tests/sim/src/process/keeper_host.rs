@@ -72,7 +72,7 @@ impl Host for KeeperHost<'_> {
         self.store
     }
 
-    fn oldest_view(&self) -> i64 {
+    fn oldest_view(&self, _: i64) -> i64 {
         // A simulated read finishes within one step, so no view is ever open.
         i64::MAX
     }

@@ -122,10 +122,10 @@ impl Process {
     }
 
     fn read(&mut self, range: &RangeRequest) -> Checked<Outcome> {
-        // Like the server, the process caches a value that it has to load, together with its neighbours.
+        // Like the server, the process caches a value that it has to load.
         if let Some(item) = self.state.mvcc.get(&range.key, i64::MAX).filter(|item| !item.resident) {
-            let loaded = self.values().neighbours(item.mod_revision).map_err(context("range"))?;
-            self.state.mvcc.admit(loaded, self.keeper.budget().limit);
+            let record = self.values().load(item.mod_revision).map_err(context("range"))?;
+            self.state.mvcc.admit([(item.mod_revision, record)], self.keeper.budget().limit);
         }
 
         let revision = self.state.mvcc.revision();

@@ -276,7 +276,7 @@ fn newest_values_leave_oldest_first_once_flushed_and_return_when_they_are_loaded
     mvcc.admit(loaded(), mvcc.resident_bytes());
     assert_eq!(mvcc.cold_keys(), 50, "none is admitted above the limit");
     mvcc.admit(loaded().skip(10), u64::MAX);
-    assert_eq!((evicted(&mvcc), mvcc.queued(Queue::Loaded)), ((2..=11).collect(), 40));
+    assert_eq!((evicted(&mvcc), mvcc.queued(Queue::Read)), ((2..=11).collect(), 40));
 }
 
 #[test]
@@ -292,9 +292,9 @@ fn a_large_value_ages_out_unless_it_is_read_or_written_again_and_a_small_one_sta
     let resident = |mvcc: &Mvcc| ["read", "rewritten", "small", "unread"].map(|key| item(mvcc, key).resident);
     item(&mvcc, "read").record(&crate::store::AllInMemory).unwrap();
     mvcc.age(Queue::Written, 3, 5, true);
-    assert_eq!((resident(&mvcc), Queue::ALL.map(|queue| mvcc.queued(queue))), ([true, true, true, false], [1, 0, 1]));
+    assert_eq!((resident(&mvcc), Queue::ALL.map(|queue| mvcc.queued(queue))), ([true, true, true, false], [1, 1]));
     Queue::ALL.into_iter().for_each(|queue| mvcc.age(queue, 1, 6, true));
-    assert_eq!((resident(&mvcc), Queue::ALL.map(|queue| mvcc.queued(queue))), ([false, false, true, false], [0, 0, 0]));
+    assert_eq!((resident(&mvcc), Queue::ALL.map(|queue| mvcc.queued(queue))), ([false, false, true, false], [0, 0]));
 }
 
 #[test]

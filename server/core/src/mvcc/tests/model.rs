@@ -25,9 +25,10 @@ pub(super) struct Model {
 }
 
 impl Values for Model {
-    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        let find = |at: &Revision| self.history.iter().find(|event| event.at == *at).map(|event| event.record.clone());
-        Ok(revisions.iter().map(find).collect())
+    fn visit(&self, revisions: &[Revision], visit: crate::store::Visit<'_>) -> Result<(), Fatal> {
+        let records: std::collections::BTreeMap<_, _> =
+            self.history.iter().map(|event| (event.at, event.record.clone())).collect();
+        records.visit(revisions, visit)
     }
 }
 

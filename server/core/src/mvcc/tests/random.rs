@@ -103,7 +103,7 @@ impl Run {
                 self.mvcc.admit(loaded, u64::MAX);
             }
             Step::Age(queue, keys, is_read) => {
-                self.mvcc.keys.iter_from(&[]).filter(|_| is_read).for_each(|entry| entry.latest.head.touch());
+                self.mvcc.keys.iter_from(&[]).filter(|_| is_read).for_each(|entry| _ = entry.latest.head.touch());
                 self.mvcc.age(queue, keys, i64::MAX, true);
             }
             Step::Evict => {

@@ -22,7 +22,7 @@ use mechi_proto::PREFIX_BYTES;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
@@ -34,11 +34,11 @@ pub struct Responder {
     _open_call: Option<OpenCall>,
 }
 
-/// A handler's response, before it is encoded.
+/// The response of a read, before it is encoded.
 pub struct Prepared<T> {
     /// The response.
     pub response: T,
-    /// The memory reserved for the response in the response budget, if the handler has reserved it already.
+    /// The memory reserved for the response in the response budget; `None` if there was no room.
     pub charge: Option<Charge>,
 }
 
@@ -106,12 +106,18 @@ impl From<Pieces> for Outflow {
 #[derive(Clone, Default)]
 pub struct Window {
     bytes: Arc<AtomicUsize>,
+    is_finished: Arc<AtomicBool>,
 }
 
 impl Window {
     /// The room for the piece that is being made; at least 1.
     pub fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
+    }
+
+    /// Says that the last piece is made. The trailers then do not wait for room, which they do not need.
+    pub fn finish(&self) {
+        self.is_finished.store(true, Relaxed);
     }
 }
 
@@ -218,7 +224,7 @@ impl Responder {
         let mut frames = Frames::default();
 
         let error = loop {
-            if let Some(window) = &window {
+            if let Some(window) = window.as_ref().filter(|window| !window.is_finished.load(Relaxed)) {
                 if !wait_for_capacity(&mut stream, WINDOWED_PIECE_BYTES).await {
                     return;
                 }

@@ -5,8 +5,10 @@
 //! other block along with it. The constants below mirror the internals of this version of sled. They affect only speed
 //! and memory use, not correctness.
 //!
-//! A new generation takes appends through sled. A sealed one never changes, and is read by offsets ([`extents`]).
+//! A generation takes appends through sled, and never changes once it is sealed. It is read by offsets ([`extents`]).
 
+mod message;
+mod log_scan;
 mod extents;
 
 use super::timeouts;
@@ -64,24 +66,15 @@ pub(super) struct Sled {
 #[derive(Debug)]
 struct Shared {
     folder: PathBuf,
-    /// The places of the blocks; `None` until the generation is sealed.
-    extents: Option<Extents>,
+    /// The places of the blocks that are flushed.
+    extents: Extents,
     /// The sled database, if it is open. An open database takes megabytes of memory, so a sealed generation opens it
     /// only after a read by offset has failed.
     db: Mutex<Option<sled::Db>>,
 }
 
-/// The result of a read.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Blocks {
-    /// The blocks, concatenated.
-    pub(super) bytes: Vec<u8>,
-    /// How many of these bytes have entered sled's cache.
-    pub(super) cached_bytes: usize,
-}
-
 impl Sled {
-    fn new(folder: &Path, extents: Option<Extents>, db: Option<sled::Db>) -> Self {
+    fn new(folder: &Path, extents: Extents, db: Option<sled::Db>) -> Self {
         Self { shared: Arc::new(Shared { folder: folder.into(), extents, db: Mutex::new(db) }) }
     }
 
@@ -95,7 +88,8 @@ impl Sled {
 
         let db = open_database(folder)?;
         add_leaves(&db, 0..EMPTY_LEAVES + LEAVES_AHEAD)?;
-        Ok(Self::new(folder, None, Some(db)))
+        let extents = Extents::of_growing(File::open(folder.join(LOG))?, leaf_of);
+        Ok(Self::new(folder, extents, Some(db)))
     }
 
     /// Opens an existing database for reading.
@@ -109,8 +103,7 @@ impl Sled {
     /// Opens a sealed generation without sled, and so without any write.
     pub(super) fn open_by_offsets(folder: &Path) -> io::Result<Self> {
         let log = File::open(folder.join(LOG))?;
-        let extents = Extents::find(folder, log, leaf_of);
-        Ok(Self::new(folder, Some(extents), None))
+        Ok(Self::new(folder, Extents::of_sealed(folder, log, leaf_of), None))
     }
 
     /// Returns the database, and opens it first if it is closed.
@@ -131,8 +124,6 @@ impl Sled {
 
     /// Appends blocks from number `first` on.
     pub(super) fn append(&self, first: u32, blocks: Vec<Vec<u8>>) -> io::Result<()> {
-        debug_assert!(self.shared.extents.is_none(), "a sealed generation takes no more blocks");
-
         let db = self.db()?;
         for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
             let new_leaf = leaf + LEAVES_AHEAD;
@@ -143,45 +134,27 @@ impl Sled {
         Ok(())
     }
 
-    /// Reads blocks by their offsets, or else through sled. Fails if one is missing.
-    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<Blocks> {
-        let mut bytes = Vec::new();
-        let mut cached_bytes = 0;
-        for leaf in blocks.map(leaf_of_block) {
-            match self.read_leaf_by_offset(leaf) {
-                Some(found) if bytes.is_empty() => bytes = found,
-                Some(found) => bytes.extend_from_slice(&found),
-                None => {
-                    let found = self.db()?.get(key(leaf))?;
-                    let found = found.filter(|found| !found.is_empty()).ok_or(ErrorKind::NotFound)?;
-                    cached_bytes += found.len();
-                    bytes.extend_from_slice(&found);
-                }
-            }
-        }
-        Ok(Blocks { bytes, cached_bytes })
+    /// Appends blocks to `bytes`, without a call of sled. Returns false if one is damaged or not flushed.
+    pub(super) fn read_by_offsets(&self, blocks: Range<u32>, bytes: &mut Vec<u8>) -> bool {
+        blocks.map(leaf_of_block).all(|leaf| self.shared.extents.read(leaf, bytes))
     }
 
-    /// Like [`Sled::read`], but fails instead of falling back to sled.
-    pub(super) fn read_by_offsets(&self, blocks: Range<u32>) -> io::Result<Blocks> {
+    /// Reads blocks through sled. Fails if one is missing.
+    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<Vec<u8>> {
+        let db = self.db()?;
         let mut bytes = Vec::new();
         for leaf in blocks.map(leaf_of_block) {
-            let block = self.read_leaf_by_offset(leaf).ok_or(ErrorKind::NotFound)?;
-            bytes.extend(block);
+            let found = db.get(key(leaf))?.filter(|found| !found.is_empty()).ok_or(ErrorKind::NotFound)?;
+            bytes.extend_from_slice(&found);
         }
-        Ok(Blocks { bytes, cached_bytes: 0 })
+        Ok(bytes)
     }
 
-    /// Asks the operating system to fetch these blocks, if the generation is sealed.
+    /// Asks the operating system to fetch these blocks.
     pub(super) fn read_ahead(&self, blocks: Range<u32>) {
-        let Some(extents) = &self.shared.extents else { return };
         for leaf in blocks.map(leaf_of_block) {
-            extents.read_ahead(leaf);
+            self.shared.extents.read_ahead(leaf);
         }
-    }
-
-    fn read_leaf_by_offset(&self, leaf: u32) -> Option<Vec<u8>> {
-        self.shared.extents.as_ref()?.read(leaf)
     }
 
     /// Writes sled's buffer to its log, without an fsync.
@@ -189,7 +162,7 @@ impl Sled {
         if let Some(db) = self.db_if_open() {
             db.flush()?;
         }
-        Ok(())
+        self.shared.extents.follow_log()
     }
 
     /// Evicts every block from sled's cache, which otherwise keeps thousands of pages, whatever its capacity.
@@ -343,47 +316,54 @@ mod tests {
         let sled = filled(&dir.path().join("1"));
         let blocks = u64::from(BLOCKS) * BLOCK_BYTES_MAX as u64;
         assert!(sled.db().unwrap().size_on_disk().unwrap() < blocks + blocks / 6);
-        assert_eq!(sled.read(7..9).unwrap().bytes, [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
+        assert_eq!(sled.read(7..9).unwrap(), [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
         assert!(sled.read(BLOCKS..BLOCKS + 1).is_err());
     }
 
-    #[test]
-    fn a_sealed_generation_of_full_blocks_is_read_without_sled() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("1");
-        drop(filled(&folder));
-        let sealed = Sled::open(&folder).unwrap();
-        for block in 0..BLOCKS {
-            let wanted = Blocks { bytes: vec![block as u8; BLOCK_BYTES_MAX], cached_bytes: 0 };
-            assert!(sealed.read(block..block + 1).unwrap() == wanted, "block {block}");
-        }
-        assert!(sealed.db_if_open().is_none());
-        assert!(sealed.read(BLOCKS..BLOCKS + 1).is_err());
+    fn by_offset(sled: &Sled, block: u32) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        sled.read_by_offsets(block..block + 1, &mut bytes).then_some(bytes)
     }
 
     #[test]
-    fn blocks_of_any_size_are_read_by_offset_also_if_sled_has_moved_them() {
+    fn full_blocks_are_read_without_sled_before_and_after_the_seal() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("1");
+        let check = |sled: &Sled| {
+            for block in 0..BLOCKS {
+                assert!(by_offset(sled, block) == Some(vec![block as u8; BLOCK_BYTES_MAX]), "block {block}");
+            }
+            assert_eq!(by_offset(sled, BLOCKS), None);
+        };
+        check(&filled(&folder));
+        let sealed = Sled::open(&folder).unwrap();
+        check(&sealed);
+        assert!(sealed.db_if_open().is_none());
+    }
+
+    #[test]
+    fn blocks_of_any_size_are_read_by_offset_after_each_flush_also_if_sled_has_moved_them() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("1");
         let content = |block: u32| vec![block as u8; [1, 17, 240, 2_300, 5, 31][block as usize % 6] + block as usize];
+        let check = |sled: &Sled, blocks: u32| {
+            (0..blocks).for_each(|block| assert_eq!(by_offset(sled, block), Some(content(block)), "block {block}"));
+        };
         let sled = Sled::create(&folder).unwrap();
-        sled.append(0, (0..1_500).map(content).collect()).and_then(|()| sled.flush()).unwrap();
-        drop(sled);
-        let sealed = Sled::open(&folder).unwrap();
-        for block in 0..1_500 {
-            assert_eq!(sealed.read(block..block + 1).unwrap(), Blocks { bytes: content(block), cached_bytes: 0 });
+        for first in (0..3_000).step_by(100) {
+            sled.append(first, (first..first + 100).map(content).collect()).and_then(|()| sled.flush()).unwrap();
+            check(&sled, first + 100);
         }
+        drop(sled);
+        check(&Sled::open(&folder).unwrap(), 3_000);
     }
 
     #[test]
-    fn a_block_whose_leaf_is_not_found_by_offset_is_read_through_sled() {
+    fn a_block_that_is_not_flushed_is_read_only_through_sled() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("1");
-        drop(filled(&folder));
-        let extents = Some(Extents::find(&folder, File::open(folder.join(LOG)).unwrap(), leaf_of));
-        let without_table = Sled::new(&folder, extents, None);
-        let wanted = Blocks { bytes: vec![7; BLOCK_BYTES_MAX], cached_bytes: BLOCK_BYTES_MAX };
-        assert!(without_table.read(7..8).unwrap() == wanted);
+        let sled = Sled::create(&dir.path().join("1")).unwrap();
+        sled.append(0, vec![vec![7; 99]]).unwrap();
+        assert_eq!((by_offset(&sled, 0), sled.read(0..1).unwrap()), (None, vec![7; 99]));
     }
 
     #[test]
@@ -394,15 +374,15 @@ mod tests {
         let sealed = Sled::open(&folder).unwrap();
         let bytes = fs::read(folder.join(LOG)).unwrap();
         let log = File::options().write(true).open(folder.join(LOG)).unwrap();
-        let extents = sealed.shared.extents.as_ref().unwrap();
+        let extents = &sealed.shared.extents;
         // Not a search for the value: if sled has moved the leaf, the log also has an obsolete copy.
         let message_at = extents.offset(EMPTY_LEAVES + 70);
         for (at, bit) in (message_at..message_at + 64).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             log.write_all_at(&[bytes[at] ^ 1 << bit], at as u64).unwrap();
-            assert!(extents.read(EMPTY_LEAVES + 70).is_none(), "byte {at}, bit {bit}");
+            assert!(by_offset(&sealed, 70).is_none(), "byte {at}, bit {bit}");
             log.write_all_at(&[bytes[at]], at as u64).unwrap();
         }
-        assert!(extents.read(EMPTY_LEAVES + 70).is_some());
+        assert!(by_offset(&sealed, 70).is_some());
     }
 
     #[test]
@@ -422,7 +402,7 @@ mod tests {
         let folder = dir.path().join("1");
         drop(filled(&folder));
         fs::write(folder.join("snap.7FFFFFFFFFFFFFFF.generating"), "").unwrap();
-        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().bytes.len(), BLOCK_BYTES_MAX);
+        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().len(), BLOCK_BYTES_MAX);
         fs::remove_file(folder.join(LOG)).unwrap();
         assert!(Sled::open(&folder).is_err());
     }

@@ -10,7 +10,7 @@ use mechi_sim::tested_core::disk;
 use mechi_sim::tested_core::disk::crash_images::{Numbers, power_cuts, torn_power_cut};
 use mechi_sim::tested_core::disk::sim::{Fate, SimDisk};
 use mechi_sim::tested_core::snapshot::{self, chunk::Chunk};
-use mechi_sim::tested_core::store::{catalog::Stored, in_memory::MemStore};
+use mechi_sim::tested_core::store::{in_memory::MemStore, reader::Stored};
 use mechi_sim::tested_core::types::Index;
 
 /// Images per stop: every subset of the unsynced writes up to this number, otherwise as many samples.
