@@ -2,8 +2,8 @@
 //!
 //! A page that was given back costs a page fault when it is used again. If pages were always given back at once, these
 //! faults would take most of the time of a start or a snapshot. But keeping freed pages can double a member's memory.
-//! So a member keeps them only for a moment, only while it is busy, and only if it has a large `--memory-limit`. The
-//! [`Governor`] decides whether the member is busy.
+//! So a member keeps them only for a moment, and only if it has a large `--memory-limit`. The moment is longer while the
+//! member is busy, which the [`Governor`] decides.
 //!
 //! mimalloc also holds empty pages for each thread, and only that thread can free them. So the threads *tidy*: each
 //! frees its own pages when it is idle, or when the governor asks for that.
@@ -22,6 +22,9 @@ use std::time::{Duration, Instant};
 
 /// For how long a busy member keeps freed pages.
 const BUSY_PURGE_DELAY_MS: c_long = 250;
+
+/// For how long any other member keeps them. That suffices for a long response to reuse its buffers.
+const IDLE_PURGE_DELAY_MS: c_long = 20;
 
 /// Whether the memory limit leaves room for kept pages.
 static MAY_KEEP_PAGES: AtomicBool = AtomicBool::new(false);
@@ -118,8 +121,11 @@ enum Load {
 }
 
 fn set_purge_delay(load: Load) {
-    let keeps_pages = load == Load::Busy && MAY_KEEP_PAGES.load(Relaxed);
-    let delay_ms = if keeps_pages { BUSY_PURGE_DELAY_MS } else { 0 };
+    let delay_ms = match load {
+        _ if !MAY_KEEP_PAGES.load(Relaxed) => 0,
+        Load::Busy => BUSY_PURGE_DELAY_MS,
+        Load::Idle => IDLE_PURGE_DELAY_MS,
+    };
     // SAFETY: the call takes no pointer.
     unsafe { mi_option_set(mi_option_purge_delay, delay_ms) };
 }
@@ -141,16 +147,15 @@ pub fn tidy_if_asked() {
     }
 }
 
-/// Decides by the member's load whether freed pages are kept.
+/// Decides by the member's load for how long freed pages are kept.
 pub struct Governor {
     last_sample: Sample,
-    last_load: Load,
     last_tidy_request: Instant,
 }
 
 impl Default for Governor {
     fn default() -> Self {
-        Self { last_sample: Sample::now(0), last_load: Load::Busy, last_tidy_request: Instant::now() }
+        Self { last_sample: Sample::now(0), last_tidy_request: Instant::now() }
     }
 }
 
@@ -163,13 +168,9 @@ impl Governor {
         let load = sample.load_since(&self.last_sample);
         self.last_sample = sample;
 
-        // Give the kept pages back after every busy period. The delay may be about to become 0, and mimalloc would then
-        // never purge the pages that it has already kept.
-        if self.last_load == Load::Busy {
-            tidy();
-        }
+        // mimalloc gives kept pages back only when it frees more, which an idle member may not do.
+        tidy();
         set_purge_delay(load);
-        self.last_load = load;
 
         if load == Load::Idle && self.last_tidy_request.elapsed() >= TIDY_INTERVAL {
             self.last_tidy_request = Instant::now();

@@ -30,7 +30,7 @@ pub const INDEX_RECORD_BYTES: u64 = 150;
 /// With at least this memory limit, freed pages are kept for a moment. With less, they go back to the system at once.
 pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;
 
-/// The share of one core at which a member counts as busy, and may keep freed pages.
+/// The share of one core at which a member counts as busy, and keeps freed pages for longer.
 pub const KEEPS_PAGES_CPU_MIN: f64 = 0.75;
 
 /// The revisions per second at which a member counts as busy, whatever its CPU time is.
@@ -217,7 +217,7 @@ pub const HISTORY_KEY_BYTES_MAX: usize = 256;
 pub const READY_BYTES_MAX: u64 = 1 << 20;
 
 /// Bytes that one list loads ahead of its client; later values are loaded when these are sent.
-pub const READ_AHEAD_BYTES_MAX: u64 = 64 << 20;
+pub const READ_AHEAD_BYTES_MAX: u64 = 256 << 20;
 
 /// Keys that are counted under one lock on the state. Counting a key is much quicker than reading it.
 pub const COUNT_SLICE_KEYS: usize = 8 * mechi_core::limits::SLICE_KEYS_MAX;

@@ -52,7 +52,7 @@ impl ReadAhead {
             }
 
             let has_cold = items.iter().any(|item| !item.resident);
-            match has_cold.then(|| self.loaded.take().or_else(|| self.reserve())).flatten() {
+            match has_cold.then(|| self.loaded.take().or_else(|| self.reserve(&items))).flatten() {
                 Some(spent) => self.loaded = Some(self.load(items, spent).await?),
                 None => {
                     self.bytes_left = self.bytes_left.saturating_sub(list_bytes(&items));
@@ -68,24 +68,22 @@ impl ReadAhead {
         Ok(Some(kvs(&items, cold)))
     }
 
-    /// Takes memory for loading ahead; `None` if it would hold hardly more than a chunk.
-    fn reserve(&self) -> Option<Loaded> {
-        const CHUNKS_MIN: u64 = 4;
-
+    /// Takes memory for loading ahead of the chunk `items`; `None` if it would not hold another such chunk.
+    fn reserve(&self, items: &[Item]) -> Option<Loaded> {
         let budget = &self.reader.reads.ahead_budget;
-        let needed_bytes = self.bytes_left + self.reader.keys_left() * size_of::<Item>() as u64;
-        let bytes = needed_bytes.min(READ_AHEAD_BYTES_MAX).min(budget.available_permits() as u64 / 2 * 1024);
-        if bytes < CHUNKS_MIN * self.chunk_bytes {
+        let needed_bytes = self.bytes_left + (self.reader.keys_left() + items.len() as u64) * size_of::<Item>() as u64;
+        let free_bytes = READ_AHEAD_BYTES_MAX.min(budget.available_permits() as u64 / 2 * 1024);
+        if self.reader.keys_left() == 0 || free_bytes < 2 * memory_bytes(items) {
             return None;
         }
 
+        let bytes = needed_bytes.min(free_bytes);
         let budget = budget.clone().try_acquire_many_owned(bytes.div_ceil(1024) as u32).ok()?;
-        Some(Loaded { items: Vec::new().into_iter(), cold: Vec::new(), cold_at: 0, budget })
+        Some(Loaded { items: Vec::new().into_iter(), cold: Vec::with_capacity(bytes as usize), cold_at: 0, budget })
     }
 
     /// Loads `items` and as many later versions as fit into the memory of `spent`.
     async fn load(&mut self, mut items: Vec<Item>, spent: Loaded) -> Result<Loaded, Error> {
-        let memory_bytes = |items: &[Item]| list_bytes(items) + size_of_val(items) as u64;
         let Loaded { mut cold, budget, .. } = spent;
 
         let mut room = (budget.num_permits() as u64 * 1024).saturating_sub(memory_bytes(&items));
@@ -126,6 +124,10 @@ impl Loaded {
         self.cold_at += cold_bytes;
         (items, cold)
     }
+}
+
+fn memory_bytes(items: &[Item]) -> u64 {
+    list_bytes(items) + size_of_val(items) as u64
 }
 
 fn list_bytes(items: &[Item]) -> u64 {

@@ -146,6 +146,8 @@ impl Reads {
         }
         let place = |position: usize| offsets[position]..offsets[position + 1];
 
+        // Growing by doubling would exceed the caller's budget.
+        cold.reserve_exact(offsets[items.len()].saturating_sub(cold.len()));
         cold.resize(offsets[items.len()], 0);
         self.visit(&items, &mut |position, wire| cold[place(position)].copy_from_slice(wire))?;
 

@@ -243,12 +243,12 @@ fn ops_of_both_branches(txn: &pb::TxnRequest) -> impl Iterator<Item = Option<&Op
     txn.success.iter().chain(&txn.failure).map(|op| op.request.as_ref())
 }
 
-/// Whether an entry's `data` is a batch that contains only puts, deletes and txns, none of which accesses a key range
-/// or an old revision. The time to apply such a batch depends on its size alone.
+/// Whether an entry's `data` is a batch that contains only puts, deletes, txns and grants of leases, none of which
+/// accesses a key range or an old revision. The time to apply such a batch depends on its size alone.
 pub fn writes_single_keys(data: &Bytes) -> bool {
     let Ok(batch) = decode(data) else { return false };
     batch.commands.iter().all(|command| match &command.request {
-        Some(Request::Put(_)) => true,
+        Some(Request::Put(_) | Request::LeaseGrant(_)) => true,
         Some(Request::DeleteRange(delete)) => delete.range_end.is_empty(),
         Some(Request::Txn(txn)) => is_txn_of_single_keys(txn),
         _ => false,

@@ -285,11 +285,20 @@ fn bucket_crc(versions: &[Summary]) -> u32 {
     crc
 }
 
-/// The polynomial by which appending `len` bytes multiplies a CRC. The caller caches it: the library would compute it
-/// anew for each pair of CRCs, which takes longer than hashing the bytes.
+/// The polynomial by which appending `len` bytes multiplies a CRC: x^(8 * len). The library's function for combining
+/// CRCs takes longer than hashing the bytes.
 fn shift_polynomial(len: u32) -> u32 {
     const ONE: u32 = 1 << 31;
-    crc32c::crc32c_combine(ONE, 0, len as usize)
+
+    let mut product = ONE;
+    let mut square = ONE >> 8;
+    for bit in 0..u32::BITS - len.leading_zeros() {
+        if len >> bit & 1 == 1 {
+            product = multiply(product, square);
+        }
+        square = multiply(square, square);
+    }
+    product
 }
 
 /// Multiplies two polynomials modulo the CRC-32C polynomial. The highest bit is the coefficient of x^0.

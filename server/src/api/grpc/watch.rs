@@ -204,6 +204,8 @@ struct Batch {
 impl Batch {
     fn push(&mut self, message: WatchMessage) -> Result<(), Status> {
         let bytes = message.pieces.iter().map(Bytes::len).sum::<usize>();
+        let copied_bytes: usize = message.pieces.iter().map(Bytes::len).filter(|bytes| *bytes <= COPY_BYTES_MAX).sum();
+        self.buffer.reserve(mechi_proto::PREFIX_BYTES + copied_bytes);
         frame::put_prefix(&mut self.buffer, bytes as u64)?;
         self.bytes += mechi_proto::PREFIX_BYTES + bytes;
         if let Some(guard) = message.credit_guard {

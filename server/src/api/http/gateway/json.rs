@@ -1,9 +1,13 @@
 //! Writes responses and errors as JSON, in etcd's form.
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
+use mechi_core::types::record::Fields;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::{Value, json};
+use std::fmt::Write;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -19,6 +23,35 @@ fn serialize(message_type: MessageDescriptor, message: Bytes) -> anyhow::Result<
     let mut serializer = serde_json::Serializer::new(Vec::new());
     message.serialize_with_options(&mut serializer, &SerializeOptions::new().use_proto_field_name(true))?;
     Ok(String::from_utf8(serializer.into_inner())?)
+}
+
+/// Appends what [`from_protobuf`] gives for a key-value. Long lists consist of these, and reflection would take most of
+/// their time.
+pub(super) fn push_key_value(wire: &[u8], text: &mut String) -> Result<(), Status> {
+    let kv = Fields::decode(wire).ok_or_else(|| Status::internal("encode the response as JSON: a malformed key"))?;
+    let push_bytes = |text: &mut String, name: &str, bytes: &[u8]| {
+        if !bytes.is_empty() {
+            text.extend(["\"", name, "\":\""]);
+            BASE64_STANDARD.encode_string(bytes, text);
+            text.push_str("\",");
+        }
+    };
+    let push_number = |text: &mut String, name: &str, number: i64| {
+        if number != 0 {
+            write!(text, r#""{name}":"{number}","#).expect("a string takes any text");
+        }
+    };
+
+    text.push('{');
+    push_bytes(text, "key", kv.key);
+    push_number(text, "create_revision", kv.create_revision);
+    push_number(text, "mod_revision", kv.mod_revision);
+    push_number(text, "version", kv.version);
+    push_bytes(text, "value", kv.value);
+    push_number(text, "lease", kv.lease);
+    text.truncate(text.trim_end_matches(',').len());
+    text.push('}');
+    Ok(())
 }
 
 /// The error of a unary call. The text is included twice, because clients of etcd up to 3.5 read `error`, and later

@@ -103,6 +103,17 @@ impl Transcoder {
         // If the field is a list, translate all the elements that have arrived in one go.
         let run_bytes = field.run_bytes(arrived);
         object.bytes_left -= run_bytes;
+        if descriptor.kind().as_message().is_some_and(|kind| kind.full_name() == "mvccpb.KeyValue") {
+            let run = self.input.split_to(run_bytes);
+            let mut rest = &run[..];
+            while let Some(field) = Field::read(rest) {
+                object.begin_value(&descriptor, &mut self.text);
+                json::push_key_value(&rest[field.head_bytes..field.bytes], &mut self.text)?;
+                rest = &rest[field.bytes..];
+            }
+            return Ok(true);
+        }
+
         let whole = json::from_protobuf(object.kind.clone(), self.input.split_to(run_bytes).freeze())?;
         // Extract the value from the JSON, which has the form `{"name":value}` or `{"name":[values]}`. A field with its
         // default value gives `{}`, and is skipped.
@@ -205,8 +216,9 @@ mod tests {
             key: "k:\"".into(),
             version,
             value: (0..*bytes).map(|at| at as u8).collect(),
-            lease: version % 2,
-            ..Default::default()
+            lease: -(version % 2),
+            create_revision: version % 3,
+            mod_revision: version << 40,
         };
         let (header, kvs) = (Some(pb::ResponseHeader::default()), (0..).zip(sizes).map(kv).collect());
         pb::RangeResponse { header, kvs, more: sizes.len() == 2, count: sizes.len() as i64 }
