@@ -2,8 +2,8 @@
 //!
 //! A page that was given back costs a page fault when it is used again. If pages were always given back at once, these
 //! faults would take most of the time of a start or a snapshot. But keeping freed pages can double a member's memory.
-//! So a member keeps them only for a moment, and only if it has a large `--memory-limit`. The moment is longer while the
-//! member is busy, which the [`Governor`] decides.
+//! So a member keeps them only for a moment, and only if it has a large `--memory-limit`. The moment is longer while
+//! the member is busy, which the [`Governor`] decides.
 //!
 //! mimalloc also holds empty pages for each thread, and only that thread can free them. So the threads *tidy*: each
 //! frees its own pages when it is idle, or when the governor asks for that.

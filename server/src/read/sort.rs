@@ -36,7 +36,7 @@ pub(super) async fn by_value(reads: Reads, request: &RangeRequest, items: Vec<It
     .await
 }
 
-/// The first `count` of the records offered so far, each with its position in key order. It holds at most twice as many.
+/// The first `count` of the records offered so far, with their positions in key order. It holds up to twice as many.
 struct First {
     order: Order,
     count: usize,

@@ -176,6 +176,20 @@ fn the_values_that_a_write_reads_are_known_before_it_is_applied() {
     assert_eq!(cold(txn(CompareTarget::Value, TargetUnion::Value("v".into())), 2), [0]);
 }
 
+#[tokio::test]
+async fn the_lists_of_a_txn_share_one_pin_at_the_oldest_revision() {
+    let database = Database::new();
+    (0..3).for_each(|n| database.put("key".into(), vec![n]));
+    let success = [0, 2, 3].map(|revision| op(pb::RangeRequest { key: "key".into(), revision, ..Default::default() }));
+    let txn = pb::TxnRequest { success: success.into(), ..Default::default() };
+
+    let reads = database.reads(0);
+    let reply = reads.txn(&Caller::Member, &txn, None, Delivery::Lazy).await.unwrap();
+    assert_eq!((reads.views.count(), reads.views.floor(4)), (1, 2));
+    drop(reply);
+    assert_eq!(reads.views.count(), 0);
+}
+
 #[test]
 fn a_long_list_is_the_same_with_any_memory_to_load_ahead_and_is_cached_the_second_time() {
     const KEYS: usize = 6_000;

@@ -1,7 +1,8 @@
 //! Serves a txn that only reads, as a list is served: from a pinned revision, and without a value under the lock.
 //!
-//! Under the state's lock, it decides all that the index can: the permission, the compares of numbers, and the revisions
-//! of both branches. It then reads the values of the other compares, and the ranges of the chosen branch.
+//! Under the state's lock, it decides all that the index can: the permission, the compares of numbers, and the
+//! revisions of both branches. It then reads the values of the other compares, and the ranges of the chosen branch. All
+//! ranges share one pin, so that a later one does not expire while the client reads an earlier one.
 
 use super::ahead::ReadAhead;
 use super::plan::{Delivery, Kvs, RangeReply};
@@ -43,45 +44,32 @@ impl Reads {
         queues: Option<&Arc<Queues>>,
         delivery: Delivery,
     ) -> Result<TxnReply, Error> {
-        let (view, mut succeeded, success, failure) = {
+        let (revision, view, mut succeeded, success, failure) = {
             let state = self.state.read();
             state.permit(caller, request)?;
-            let mvcc = &state.mvcc;
-            let holds = holds_but_for_values(mvcc, &state.leases, &request.compare);
-            (
-                self.views.open(mvcc.revision()),
-                holds,
-                self.pin(mvcc, &request.success),
-                self.pin(mvcc, &request.failure),
-            )
+            let revision = state.mvcc.revision();
+            let holds = holds_but_for_values(&state.mvcc, &state.leases, &request.compare);
+            let (success, failure) = (ranges(&state.mvcc, &request.success), ranges(&state.mvcc, &request.failure));
+            let revisions = success.iter().chain(&failure).flatten().map(|(_, at)| *at);
+            let view = self.views.open(revisions.min().unwrap_or(revision));
+            (revision, view, holds, success, failure)
         };
 
         let reads = self.for_client(queues);
         for compare in request.compare.iter().filter(|compare| is_of_values(compare)) {
-            succeeded = succeeded && reads.values_satisfy(compare, &view).await?;
+            succeeded = succeeded && reads.values_satisfy(compare, view.at(revision)).await?;
         }
 
-        let ranges = if succeeded { success? } else { failure? };
-        let ranges = reads.replies(ranges, view.revision, delivery).await?;
-        Ok(TxnReply { revision: view.revision, succeeded, ranges })
-    }
-
-    /// Pins the revision of each range in a branch.
-    fn pin<'a>(&self, mvcc: &Mvcc, branch: &'a [pb::RequestOp]) -> Result<Vec<(&'a pb::RangeRequest, View)>, Error> {
-        let pin = |op: &'a pb::RequestOp| {
-            let Some(Op::RequestRange(range)) = &op.request else { unreachable!("the txn only reads") };
-            Ok((range, self.views.open(range_revision(mvcc, range)?)))
-        };
-        branch.iter().map(pin).collect()
+        let chosen = if succeeded { success? } else { failure? };
+        let chosen = chosen.into_iter().map(|(range, at)| (range, view.at(at))).collect();
+        Ok(TxnReply { revision, succeeded, ranges: reads.replies(chosen, revision, delivery).await? })
     }
 
     /// Whether a compare of values holds at the revision of `view`.
-    async fn values_satisfy(&self, compare: &pb::Compare, view: &View) -> Result<bool, Error> {
+    async fn values_satisfy(&self, compare: &pb::Compare, view: View) -> Result<bool, Error> {
         let range =
             pb::RangeRequest { key: compare.key.clone(), range_end: compare.range_end.clone(), ..Default::default() };
-        let own_view = self.views.open(view.revision);
-        view.touch()?;
-        let Some(mut reader) = self.plan(&range, own_view).await?.reader else { return Ok(false) };
+        let Some(mut reader) = self.plan(&range, view).await?.reader else { return Ok(false) };
 
         while let Some(chunk) = reader.next(READY_BYTES_MAX as usize).await? {
             if !chunk.kvs.iter().all(|kv| value_satisfies(compare, value(kv))) {
@@ -90,6 +78,15 @@ impl Reads {
         }
         Ok(true)
     }
+}
+
+/// The ranges of a branch, each with the revision that it reads at.
+fn ranges<'a>(mvcc: &Mvcc, branch: &'a [pb::RequestOp]) -> Result<Vec<(&'a pb::RangeRequest, i64)>, Error> {
+    let range = |op: &'a pb::RequestOp| {
+        let Some(Op::RequestRange(range)) = &op.request else { unreachable!("the txn only reads") };
+        Ok((range, range_revision(mvcc, range)?))
+    };
+    branch.iter().map(range).collect()
 }
 
 impl TxnReply {

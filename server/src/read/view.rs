@@ -39,7 +39,7 @@ impl Views {
         let id = pins.last_id;
 
         pins.open.insert(id, Pin { revision, touched_at: Instant::now() });
-        View { views: self.clone(), id, revision }
+        View { held: Arc::new(Held { views: self.clone(), id }), revision }
     }
 
     /// Expires the idle views below `compact_revision`, and returns the oldest pinned revision, or `i64::MAX` if there
@@ -62,23 +62,34 @@ impl Views {
 
 /// Keeps one revision readable until it is dropped or expires.
 pub struct View {
-    views: Arc<Views>,
-    id: u64,
+    held: Arc<Held>,
     /// The revision that this view reads at.
     pub revision: i64,
 }
 
+/// Removes a pin when its last view is dropped.
+struct Held {
+    views: Arc<Views>,
+    id: u64,
+}
+
 impl View {
+    /// A view of a later `revision` under the same pin. Reading from either keeps both from expiring.
+    pub(super) fn at(&self, revision: i64) -> Self {
+        assert!(revision >= self.revision, "a pin protects no earlier revision");
+        Self { held: self.held.clone(), revision }
+    }
+
     /// Records that the client still reads. Fails with `Compacted` if the view has expired.
     pub fn touch(&self) -> Result<(), Error> {
-        let mut pins = self.views.pins.lock();
-        let pin = pins.open.get_mut(&self.id).ok_or(Error::Compacted)?;
+        let mut pins = self.held.views.pins.lock();
+        let pin = pins.open.get_mut(&self.held.id).ok_or(Error::Compacted)?;
         pin.touched_at = Instant::now();
         Ok(())
     }
 }
 
-impl Drop for View {
+impl Drop for Held {
     fn drop(&mut self) {
         self.views.pins.lock().open.remove(&self.id);
     }
@@ -92,7 +103,7 @@ mod tests {
     fn an_idle_view_ends_only_when_a_compaction_needs_it() {
         let views = Arc::new(Views::default());
         let (idle, busy) = (views.open(5), views.open(6));
-        views.pins.lock().open.get_mut(&idle.id).unwrap().touched_at -= VIEW_IDLE_MAX;
+        views.pins.lock().open.get_mut(&idle.held.id).unwrap().touched_at -= VIEW_IDLE_MAX;
 
         assert_eq!([views.floor(-1), views.floor(5), views.floor(7)], [5, 5, 6]);
         assert_eq!([idle.touch(), busy.touch()], [Err(Error::Compacted), Ok(())]);
