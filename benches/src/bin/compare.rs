@@ -48,8 +48,10 @@ struct Options {
     #[arg(long, value_name = "N", default_value_t = Scale::FULL.pods)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=PODS_MAX))]
     pods: u64,
-    /// Keys and mean bytes of a value in the scenario operations
-    #[arg(long, value_name = "KEYSxBYTES,...", value_delimiter = ',', default_values_t = Scale::FULL.sizes.to_vec())]
+    /// Keys (a multiple of 100) and mean bytes of a value (at most 8000) in the scenario operations
+    /// [default: 2000x100,2000x4000,200000x100,200000x4000]
+    #[arg(long, value_name = "KEYSxBYTES,...", value_delimiter = ',')]
+    #[arg(default_values_t = Scale::FULL.sizes.to_vec(), hide_default_value = true)]
     sizes: Vec<Size>,
     /// Chooses the keys and values of the scenario operations; each round has others
     #[arg(long, value_name = "N", default_value = "0")]

@@ -44,7 +44,7 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Self> {
         let numbers = text.split_once('x').and_then(|(keys, bytes)| Some((keys.parse().ok()?, bytes.parse().ok()?)));
         let (keys, value_bytes): (usize, usize) = numbers.context("expected KEYSxBYTES, such as 2000x100")?;
-        ensure!(keys > 0 && keys.is_multiple_of(FOLDERS), "the keys must be a multiple of {FOLDERS}");
+        ensure!(keys > 0 && keys.is_multiple_of(FOLDERS), "the keys must be a positive multiple of {FOLDERS}");
         ensure!((1..=VALUE_BYTES_MAX).contains(&value_bytes), "a value must have 1 to {VALUE_BYTES_MAX} bytes");
         ensure!(keys.saturating_mul(value_bytes + 100) <= BYTES_MAX, "a list would exceed {BYTES_MAX} bytes");
         Ok(Self { keys, value_bytes })
