@@ -35,7 +35,7 @@ struct Options {
     /// Rounds; each runs all scenarios once with each server, in about 12 minutes on two cores
     #[arg(long, value_name = "N", default_value = "5", value_parser = arguments::rounds())]
     rounds: usize,
-    /// Run only these scenarios, listed below [default: all but quiet, steady, steady_5, objects, operations, huge]
+    /// Run only these scenarios, listed below [default: all but the long ones]
     #[arg(
         long,
         value_name = "NAME,...",
@@ -48,9 +48,8 @@ struct Options {
     #[arg(long, value_name = "N", default_value_t = Scale::FULL.pods)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=PODS_MAX))]
     pods: u64,
-    /// Keys (a multiple of 100) and mean bytes of a value (at most 8000) in the scenario operations
-    /// [default: 2000x100,2000x4000,200000x100,200000x4000]
-    #[arg(long, value_name = "KEYSxBYTES,...", value_delimiter = ',')]
+    /// Keys and bytes of a value in the scenario operations, as described below
+    #[arg(long, value_name = "SIZE,...", value_delimiter = ',')]
     #[arg(default_values_t = Scale::FULL.sizes.to_vec(), hide_default_value = true)]
     sizes: Vec<Size>,
     /// Chooses the keys and values of the scenario operations; each round has others
@@ -76,10 +75,12 @@ const NAMES_PER_LINE: usize = 7;
 fn after_help() -> String {
     let names: Vec<_> = names().collect();
     let lines: Vec<_> = names.chunks(NAMES_PER_LINE).map(|line| format!("  {}", line.join(" "))).collect();
+    let (names, long) = (lines.join("\n"), LONG.join(" "));
+    let sizes = Scale::FULL.sizes.iter().map(Size::to_string).collect::<Vec<_>>().join(",");
     format!(
-        "Scenarios (benches/README.md says what each does):\n{}\n\nExample:\n  target/dist/compare --rounds 1 \
-         --only put_1,get_1 --out target/quick",
-        lines.join("\n")
+        "Scenarios (benches/README.md says what each does):\n{names}\nThe long ones:\n  {long}\n\nA size is \
+         KEYSxBYTES, with a multiple of 100 keys and a mean of at most 8000 bytes. The default is\n  {sizes}\n\n\
+         Example:\n  target/dist/compare --rounds 1 --only put_1,get_1 --out target/quick"
     )
 }
 

@@ -22,7 +22,7 @@ const EXAMPLE: &str = "\
 Example:
   target/dist/control --rounds 1 --only bound --members 1 --nodes 100 --pods 1000 --out target/quick";
 
-/// Measure the controller library and the control plane on Mechi and on etcd, and write a table after each run
+/// Measure the controller library and the control plane on Mechi and on etcd, and write a table
 #[derive(Debug, Parser)]
 #[command(after_help = EXAMPLE)]
 struct Options {
@@ -48,12 +48,14 @@ struct Options {
     /// Of the library: reconcile, reconcile_large, react, react_large, client, place, place_mixed, collect
     ///
     /// Of mechi-control: bound, owned, latency, deployment, killed, stopped, rest, memory
-    #[arg(long, value_name = "NAME,...", hide_possible_values = true, value_delimiter = ',', value_parser = PossibleValuesParser::new(SCENARIOS))]
+    #[arg(long, value_name = "NAME,...", hide_possible_values = true, value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(SCENARIOS))]
     only: Vec<String>,
     /// Members of the store
-    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,3", value_parser = PossibleValuesParser::new(["1", "3"]))]
+    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,3")]
+    #[arg(value_parser = PossibleValuesParser::new(["1", "3"]))]
     members: Vec<String>,
-    /// Objects of `reconcile`, `react` and `client`; the library's other scenarios have ten times as many
+    /// Objects of `reconcile`, `react` and `client`; the others have ten times as many
     #[arg(long, value_name = "N", default_value_t = Scale::FULL.objects, value_parser = objects())]
     objects: usize,
     /// Fake nodes, except in `deployment` and `rest` [default: 5000]

@@ -342,7 +342,11 @@ fn every_listed_dependency_is_used() {
     let root = root();
     let manifest = |path: &str| fs::read_to_string(root.join(path)).expect("a manifest");
     // Code that a crate includes from elsewhere, and crates that generated code uses.
-    let included = [("server/core/", "tests/sim/src/model.rs"), ("tests/mutants/", "server/core/src/")];
+    let included = [
+        ("server/core/", "tests/sim/src/model.rs"),
+        ("tests/mutants/", "server/core/src/"),
+        ("kubernetes/", "controller/tests/simulation/"),
+    ];
     let generated = ["bytes", "prost", "tonic", "tonic-prost"];
     let on_linux = r#"[target.'cfg(target_os = "linux")'.dependencies]"#;
     let (sources, mut listed) = (sources(), Vec::new());
