@@ -33,6 +33,7 @@ def test_a_build_takes_the_commit_from_variable_package_or_git_and_recompiles_on
     (package / "Cargo.toml").write_text(
         'package = {name = "p", version = "1.2.3", edition = "2024"}\n'
         f'dependencies.mechi-version.path = "{TOP}/common/version"\n'
+        f'patch.crates-io.protobuf-build.path = "{TOP}/proto/raft-build"\n'
     )
     (package / "src/lib.rs").touch()
     (package / "src/main.rs").write_text('fn main() { println!("{}", mechi_version::version!()) }')

@@ -12,8 +12,9 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a new server may take until it has all data, and the pause between two questions.
-const READY_MAX: Duration = Duration::from_secs(300);
+/// How long a new server may take until it has all data, the time limit of one question, and the pause between two.
+const READY_MAX: Duration = Duration::from_secs(120);
+const QUESTION_MAX: Duration = Duration::from_secs(1);
 const READY_PAUSE: Duration = Duration::from_millis(20);
 
 impl Bench<'_> {
@@ -80,7 +81,7 @@ async fn start(server: &Server, newest: i64) -> Result<u32> {
 
     server.spawn_only()?;
     let began = Instant::now();
-    while !tokio::time::timeout(READY_MAX, has_caught_up()).await?.unwrap_or(false) {
+    while !matches!(tokio::time::timeout(QUESTION_MAX, has_caught_up()).await, Ok(Ok(true))) {
         ensure!(began.elapsed() < READY_MAX, "it has not caught up in {READY_MAX:?}:\n{}", server.log_tail());
         tokio::time::sleep(READY_PAUSE).await;
     }
