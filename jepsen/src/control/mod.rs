@@ -1,6 +1,6 @@
 //! Tests Kubernetes' control plane under faults.
 //!
-//! This is a run of a [`plane`](crate::plane) with two schedulers, two processes of controllers, two API servers, and
+//! This is a run of a [`plane`] with two schedulers, two processes of controllers, two API servers, and
 //! simulated nodes. Users change objects through the API, and none of their acknowledged requests may be lost. Labels
 //! such as S9 and L1 name the rules in `jepsen/README.md`.
 //!

@@ -1,6 +1,6 @@
 //! Tests the example of the controller library, `examples/jobs`, under faults.
 //!
-//! This is a run of a [`plane`](crate::plane) with three replicas and five workers. Users create, grow and delete
+//! This is a run of a [`plane`] with three replicas and five workers. Users create, grow and delete
 //! batches, and two of the workers come and go. Labels such as J1 name the rules in `jepsen/README.md`.
 //!
 //! | part | file |

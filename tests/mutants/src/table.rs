@@ -21,7 +21,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(16, "R2")],
+        &[Simulator(49, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(14, "D2"), Damage("acknowledged up to")],
+        &[Simulator(0, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
@@ -77,7 +77,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(3, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(25, "D1"), Images("second open: corrupt WAL")],
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
@@ -132,7 +132,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "revision_from_keys_at_open",
         "the revision at open is that of the newest key that lives",
-        &[Simulator(0, "D2")],
+        &[Simulator(2, "D2")],
         &[before(
             "mvcc/restore.rs",
             "mvcc.compact_revision = compact_revision;",
@@ -143,7 +143,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "dedupe_forgotten_at_open",
         "a restored state forgets which batches it has taken",
-        &[Simulator(0, "H1")],
+        &[Simulator(2, "H1")],
         &[instead("apply/state.rs", "Windows::from_meta(meta.windows)", "Windows::from_meta(Vec::new())")],
     ),
     // The order of effects.
@@ -226,7 +226,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(2, "K3")],
+        &[Simulator(426, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -238,7 +238,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "compacted_read_by_sweep",
         "a compacted revision can be read until the sweep has come by",
-        &[Simulator(4, "K7")],
+        &[Simulator(0, "K7")],
         &[instead("apply/kv.rs", "requested < mvcc.compact_revision()", "requested < mvcc.history_from()")],
     ),
     // Leases.
@@ -304,7 +304,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "tombstone_dropped_at_compact_revision",
         "a deletion at the compact revision is forgotten",
-        &[Simulator(161, "W5")],
+        &[Simulator(177, "W5")],
         &[
             instead("mvcc/key_index.rs", "self.main < compact_revision", "self.main <= compact_revision"),
             always(
@@ -333,7 +333,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(1, "W7")],
+        &[Simulator(9, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
@@ -343,7 +343,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "prompt_before_events",
         "a progress notification that was not requested overtakes the events of a watcher that lags",
-        &[Simulator(22, "W7")],
+        &[Simulator(73, "W7")],
         &[instead("watch/early_progress.rs", "watcher.takes_progress(cursor)", "watcher.progress_notify")],
     ),
     mutant(
@@ -355,7 +355,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(39, "K1")],
+        &[Simulator(22, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -371,7 +371,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "slow_watcher_skips",
         "a slow watcher goes on behind what it had no room for",
-        &[Simulator(4, "W5")],
+        &[Simulator(2, "W5")],
         &[instead("watch/deliver.rs", "self.mark_lagging(slot, missed);", "self.mark_lagging(slot, slice.end + 1);")],
     ),
     mutant(
@@ -400,7 +400,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(89, "V5")],
+        &[Simulator(1, "V5")],
         &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
     ),
     mutant(
@@ -428,13 +428,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ballast_kept",
         "the keeper gets none of the ballast, so freeing space needs free space",
-        &[Simulator(9, "V10")],
+        &[Simulator(14, "V10")],
         &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
     ),
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(9, "V10")],
+        &[Simulator(29, "V10")],
         &[instead(
             "raft/disk_room.rs",
             "self.take_report(sender, Report::of(message))",
