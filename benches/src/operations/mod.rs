@@ -52,13 +52,14 @@ pub fn measure(programs: &Programs, kind: Kind, size: Size, seed: u64, rest: Dur
 
         let mut bench = Bench { programs, kind, servers: &servers, client, data, watch, old_revision };
         bench.read_index().await?;
+        // This comes before the many small writes: a new member of etcd may hang if it is 5,000 entries behind.
+        bench.copy().await?;
         bench.read_some().await?;
         bench.use_gateway().await?;
         bench.use_mechictl().await?;
         bench.write_some().await?;
         bench.read_history().await?;
         bench.read_all().await?;
-        bench.copy().await?;
         bench.shrink().await?;
         bench.use_leases().await?;
         bench.use_users().await?;
