@@ -44,9 +44,12 @@ def write_image(path):
     """Like the released image, it has no shell. The programs under test also need their libraries."""
     files = {f"usr/local/bin/{name}": (PROGRAMS / name).read_bytes() for name in ["mechi", "mechictl"]}
     linked = subprocess.run(["ldd", PROGRAMS / "mechi", PROGRAMS / "mechictl"], capture_output=True, text=True).stdout
-    files |= {library[1:]: Path(library).read_bytes() for library in re.findall(r"(/\S+) \(0x", linked)}
+    libraries = re.findall(r"(/\S+) \(0x", linked)
+    files |= {library[1:]: Path(library).read_bytes() for library in libraries}
+    folders = ":".join(sorted({str(Path(library).parent) for library in libraries}))
     version = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
-    image_archive(path, f"mechi:{version}", files, {"Env": ["PATH=/usr/local/bin"], "User": "65532:65532"})
+    variables = ["PATH=/usr/local/bin", f"LD_LIBRARY_PATH={folders}"]
+    image_archive(path, f"mechi:{version}", files, {"Env": variables, "User": "65532:65532"})
 
 
 def local_volume(one, name, mode):
