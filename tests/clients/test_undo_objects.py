@@ -272,6 +272,15 @@ def test_the_prefix_of_the_api_server_is_found_and_its_neighbour_is_not_reached(
     assert own.get("pods/shop/p") and not neighbour.get("pods/shop/p")
 
 
+def test_other_keys_do_not_hide_a_control_plane_whose_only_namespace_was_deleted(plane):
+    for first in range(0, 2_100, 100):
+        plane.store.put({b"/filler/%d" % number: b"" for number in range(first, first + 100)})
+    plane.put({"namespaces/default": None, "namespaces/shop": item("ns"), "pods/shop/p": item("p")})
+    plane.delete_namespace(["pods/shop/p"])
+    assert plane.undo() == {} and plane.get("pods/shop/p")
+    assert "/registry/" in plane.store.undo(f"--namespace other {QUICKLY}", 1)
+
+
 def test_an_encrypted_object_of_a_resource_with_the_name_of_the_namespace_is_not_in_it(plane):
     good = plane.put({"example.com/shop/lost": encrypted("a")})
     plane.put({"example.com/shop/lost": None, "example.com/shop/newer": encrypted("a")})

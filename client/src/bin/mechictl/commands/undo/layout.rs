@@ -131,6 +131,11 @@ async fn roots_below(session: &Session, top: &[u8]) -> Result<Vec<Vec<u8>>, Stri
         }
         unread.push_back((folder, rest, depth));
     }
+
+    // Without a root, the caller takes the usual one, and names it. But a single root may not be the only one.
+    if roots.is_empty() {
+        return Ok(roots);
+    }
     Err("the store has too many folders to find Kubernetes in it: give --prefix kube-apiserver's --etcd-prefix".into())
 }
 

@@ -17,6 +17,7 @@ use crate::commands::history::origin::Origin;
 use crate::commands::history::times;
 use crate::limits::{UNDO_BACKUP_LAG_PAUSE, UNDO_BACKUP_LAG_PAUSES_MAX, UNDO_STEPS_BACK_MAX};
 use crate::output::complain;
+use crate::quoting::shown;
 use crate::session::Session;
 use mechi_client::Keys;
 use mechi_client::pb::ResponseHeader;
@@ -249,7 +250,12 @@ impl Chooser<'_> {
             None if self.scope.is_one_key() => "For all keys that begin with it, add --prefix",
             None => "To undo other changes, give --to",
         };
-        format!("no deletion of {} is in {}. {other_ways}", self.scope.describe(), self.searched_history())
+        let namespace = self.scope.container.as_ref().filter(|container| container.is_namespace());
+        let root = namespace.map(|namespace| {
+            format!(". If kube-apiserver's --etcd-prefix is not {}, give it as --prefix", shown(&namespace.root))
+        });
+        let (what, history) = (self.scope.describe(), self.searched_history());
+        format!("no deletion of {what} is in {history}. {other_ways}{}", root.unwrap_or_default())
     }
 
     fn searched_history(&self) -> String {
