@@ -305,10 +305,6 @@ pub const DISK_HANG_TIME: Duration = Duration::from_secs(5);
 /// hold ten times their size in the per-thread memory of the store and the allocator.
 pub const STORE_READS_MAX: usize = 4;
 
-/// The largest message that is read directly from sled's log file, by its offset. A larger message is read through
-/// sled.
-pub const SLED_MESSAGE_BYTES_MAX: u64 = 2 * mechi_core::limits::BLOCK_BYTES_MAX as u64;
-
 /// Threads that call sled; more calls wait for their turn.
 pub const STORE_WORKERS: usize = 6;
 
@@ -393,9 +389,6 @@ pub const KEEPER_REQUESTS_MAX: usize = 64;
 
 /// How many damaged files are listed in the error when a start fails; `mechi dump` shows all.
 pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
-
-/// After this many unreadable blocks in a row, a salvage assumes that it has reached the end of the generation.
-pub const SALVAGE_MISSES_MAX: u32 = 256;
 
 /// Disk space that a starting member leaves free during its trial replay of the WAL. With less free space, the trial
 /// continues in memory.

@@ -33,9 +33,9 @@ mod system {
     /// The directory with an entry for each open file descriptor.
     pub const OPEN_FDS: &str = "/proc/self/fd";
 
-    /// Drops the synced pages of a file, or of its first `bytes`, from the page cache. Errors are ignored.
-    pub fn uncache(file: &File, bytes: Option<NonZeroU64>) {
-        let _ = fadvise(file, 0, bytes, Advice::DontNeed);
+    /// Drops the synced pages of `bytes` from `offset` on, or of all the rest, from the page cache. Errors are ignored.
+    pub fn uncache(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
+        let _ = fadvise(file, offset, bytes, Advice::DontNeed);
     }
 
     /// Makes reads cache only the pages that they ask for. Errors are ignored.
@@ -161,7 +161,7 @@ mod system {
     const PARENT_POLL: Duration = Duration::from_millis(200);
 
     // macOS has no posix_fadvise. These three functions only save memory or time, so they may do nothing.
-    pub fn uncache(_: &File, _: Option<NonZeroU64>) {}
+    pub fn uncache(_: &File, _: u64, _: Option<NonZeroU64>) {}
 
     pub fn disable_readahead(_: &File) {}
 

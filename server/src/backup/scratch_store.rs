@@ -102,7 +102,7 @@ impl Store for Scratch {
         Ok(())
     }
 
-    fn salvage(&self, _: u64, _: RangeInclusive<Revision>) -> Vec<Entry> {
+    fn salvage(&self, _: RangeInclusive<Revision>) -> Vec<Entry> {
         Vec::new()
     }
 }

@@ -16,13 +16,14 @@ use crate::storage::damage::is_evidence;
 use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
 use crate::storage::recovery::small_files::SmallFile;
 use crate::storage::recovery::{Audit, identity, replace};
-use crate::storage::store::Database;
+use crate::storage::store::{Checked, Database};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::keeper::{Host, Pause};
-use mechi_core::limits::FILE_PIECE_BYTES;
+use mechi_core::limits::{FILE_PIECE_BYTES, STORE_SPARE_BYTES};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::Damage;
 use mechi_core::snapshot::chunk::Chunk;
+use mechi_core::store::Store;
 use mechi_core::wal::SegmentCheck;
 use mechi_core::wal::inspect::VOUCHED;
 use std::collections::{BTreeSet, VecDeque};
@@ -31,8 +32,11 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
-/// The number of database frames that one step checks.
+/// The number of frames of an unsealed generation that one step checks.
 const STEP_FRAMES: usize = 8;
+
+/// A missing seal is written once the disk has room for 1/n of its generation, which is twice the seal's size.
+const SEAL_ROOM_FRACTION: u64 = 16;
 
 /// While apply waits for memory, the scrubber reads this many times more slowly.
 const SHORT_MEMORY_SLOWDOWN: u32 = 4;
@@ -84,9 +88,13 @@ enum Step {
     /// Waits for the WAL's thread to retire a segment that has failed its check.
     AwaitRetired(Damage, Receiver<Retired>),
     Checkpoint,
-    Generation {
+    Unsealed {
         id: u64,
         first_frame: usize,
+    },
+    Sealed {
+        id: u64,
+        part: usize,
     },
     End,
 }
@@ -180,12 +188,20 @@ impl Worker {
     fn plan_generations(&mut self, now: Duration) {
         // Copy the sizes, so that the catalog is not locked while the ledger reads file metadata from the disk.
         let Database { catalog, store } = &*self.hooks.database;
-        let sizes: Vec<_> =
-            catalog.read().generations().map(|generation| (generation.id(), generation.stored_bytes())).collect();
+        let sizes: Vec<_> = {
+            let catalog = catalog.read();
+            let generations = catalog.generations().map(|generation| (generation.id(), generation.stored_bytes()));
+            generations.map(|(id, bytes)| (id, bytes, catalog.is_sealed(id))).collect()
+        };
 
-        for (id, bytes) in sizes {
-            if self.scrubber.ledger.is_due(store.file_of(id), bytes, now) {
-                self.scrubber.steps.push_back(Step::Generation { id, first_frame: 0 });
+        let Scrubber { steps, ledger, .. } = &mut self.scrubber;
+        for (id, bytes, is_sealed) in sizes {
+            let [log, seal] = store.files_of(id);
+            let is_log_due = ledger.is_due(log, bytes, now);
+            if is_sealed && (ledger.is_due(seal, 0, now) || is_log_due) {
+                steps.push_back(Step::Sealed { id, part: 0 });
+            } else if is_log_due {
+                steps.push_back(Step::Unsealed { id, first_frame: 0 });
             }
         }
     }
@@ -214,7 +230,8 @@ impl Worker {
             Step::Segment(check) => return Ok(self.scrub_segment(check)),
             Step::AwaitRetired(damage, response) => self.poll_retirement(damage, response),
             Step::Checkpoint => return Ok(self.scrub_checkpoint()),
-            Step::Generation { id, first_frame } => return self.scrub_generation(id, first_frame),
+            Step::Unsealed { id, first_frame } => return self.scrub_unsealed(id, first_frame),
+            Step::Sealed { id, part } => return Ok(self.scrub_sealed(id, part)),
             Step::End => {
                 self.scrubber.has_finished_pass = true;
 
@@ -253,19 +270,53 @@ impl Worker {
         self.keeper.rewritten(&self.hooks, &Damage { path: file.path.clone(), error }, written);
     }
 
-    /// Checks the database's checkpoint, and returns its size.
+    /// Checks both files of the database's checkpoint, and returns their size.
     fn scrub_checkpoint(&mut self) -> u64 {
-        let Some((path, bytes)) = self.hooks.database.store.checkpoint_file() else { return 0 };
-        let length = bytes.len() as u64;
-        self.scrub_small(&SmallFile::new(path, bytes));
+        let Some((paths, bytes)) = self.hooks.database.store.checkpoint_files() else { return 0 };
+        let length = (paths.len() * bytes.len()) as u64;
+        for path in paths {
+            self.scrub_small(&SmallFile::new(path, bytes.clone()));
+        }
         length
     }
 
-    /// Checks the next few frames of a generation, unless a merge has replaced it. Returns the number of bytes read.
-    fn scrub_generation(&mut self, id: u64, first_frame: usize) -> Result<u64, Fatal> {
+    /// Checks one part of a sealed generation, unless a merge has replaced it. Returns the number of bytes read.
+    fn scrub_sealed(&mut self, id: u64, part: usize) -> u64 {
+        let database = self.hooks.database.clone();
+        let Database { catalog, store } = &*database;
+        let sizes = catalog.read().generation(id).map(|generation| (generation.blocks(), generation.stored_bytes()));
+        let Some((block_count, stored_bytes)) = sizes else { return 0 };
+
+        let error = match store.check_sealed(id, part) {
+            Ok(Checked::Intact(bytes)) => {
+                self.scrubber.continue_with(Step::Sealed { id, part: part + 1 });
+                return bytes;
+            }
+            Ok(Checked::End) => return 0,
+            Ok(Checked::LacksSeal) => {
+                let needed_bytes = stored_bytes / SEAL_ROOM_FRACTION + STORE_SPARE_BYTES;
+                let lacks_room = self.hooks.free_space().data.is_some_and(|free| free < needed_bytes);
+                if lacks_room || store.heal(id, block_count) {
+                    return if lacks_room { 0 } else { stored_bytes };
+                }
+                io::Error::other("it lacks a block")
+            }
+            Err(error) => error,
+        };
+
+        let error = disk::fatal(format!("generation {id}"))(error);
+        if is_evidence(&error) {
+            self.keeper.repair_generation(&self.hooks, id, error);
+        }
+        store.files_of(id).iter().for_each(|path| self.scrubber.ledger.distrust(path));
+        0
+    }
+
+    /// Checks the next few frames of a generation that was unsealed when the pass began. Returns the bytes read.
+    fn scrub_unsealed(&mut self, id: u64, first_frame: usize) -> Result<u64, Fatal> {
         let database = self.hooks.database.clone();
         let catalog = database.catalog.read();
-        let Some(generation) = catalog.generations().find(|generation| generation.id() == id) else { return Ok(0) };
+        let Some(generation) = catalog.generation(id) else { return Ok(0) };
 
         let end_frame = first_frame + STEP_FRAMES;
         let mut bytes = 0;
@@ -273,20 +324,22 @@ impl Worker {
             let Some(mut checked) = generation.check(&database.store, frame)? else { return Ok(bytes) };
             // A deleted file stays readable while it is open, so a successful read does not prove that the file still
             // exists.
-            if frame == 0 && checked.is_ok() && database.store.is_deleted(id) {
+            let [log, _] = database.store.files_of(id);
+            if frame == 0 && checked.is_ok() && log.try_exists().is_ok_and(|exists| !exists) {
                 checked = Err(Fatal::EngineLost(format!("the file of generation {id} was deleted")));
             }
 
             match checked {
                 Ok(frame_bytes) => bytes += frame_bytes,
                 Err(error) => {
-                    self.keeper.plan_merge_repair(&self.hooks, id, error);
+                    drop(catalog);
+                    self.keeper.repair_generation(&self.hooks, id, error);
                     return Ok(bytes);
                 }
             }
         }
 
-        self.scrubber.continue_with(Step::Generation { id, first_frame: end_frame });
+        self.scrubber.continue_with(Step::Unsealed { id, first_frame: end_frame });
         Ok(bytes)
     }
 

@@ -376,8 +376,8 @@ fn compacted_revisions_leave_the_disk_once_no_view_needs_them() {
     assert_eq!(kept.restarted(0, |_| {}).shown(), whole);
 }
 
-#[test]
-fn a_damaged_value_comes_from_the_snapshot_and_its_generation_is_replaced() {
+/// Restarts with a flipped bit in a value that the database and a snapshot have. Also returns the right data.
+fn with_flipped_bit(has_parity: bool) -> (Kept, Vec<String>) {
     let kept = Kept::new(64 << 20, NEVER);
     (0..100).for_each(|key| kept.put(key, 4_000));
     kept.keeper.snapshot();
@@ -387,8 +387,28 @@ fn a_damaged_value_comes_from_the_snapshot_and_its_generation_is_replaced() {
         let (mut bytes, wanted) = (std::fs::read(&log).unwrap(), value(50, 64));
         let at = bytes.windows(64).position(|window| window == wanted).unwrap();
         bytes[at] ^= 1;
-        std::fs::write(log, bytes).unwrap();
+        std::fs::write(&log, bytes).unwrap();
+        if !has_parity {
+            // Keep the table of the blocks, which comes first.
+            std::fs::File::options().write(true).open(log.with_file_name("seal")).unwrap().set_len(2_048).unwrap();
+        }
     });
+    (kept, whole)
+}
+
+#[test]
+fn a_damaged_value_comes_from_the_parity_and_its_generation_stays() {
+    let (kept, whole) = with_flipped_bit(true);
+    std::fs::remove_dir_all(kept.dir.path().join("snap")).unwrap();
+    assert_eq!(kept.shown(), whole);
+    kept.keeper.sweep();
+    assert_eq!(kept.database.store.list().unwrap(), [1]);
+    assert!(kept.database.store.check_sealed(1, 0).is_ok());
+}
+
+#[test]
+fn without_parity_a_damaged_value_comes_from_the_snapshot_and_its_generation_is_replaced() {
+    let (kept, whole) = with_flipped_bit(false);
     assert_eq!(kept.shown(), whole);
     kept.until("a merge", |kept| kept.database.store.list().unwrap() == [2]);
     assert_eq!(kept.restarted(0, |dir| std::fs::remove_dir_all(dir.join("snap")).unwrap()).shown(), whole);

@@ -209,7 +209,7 @@ impl Worker {
         }
         for id in self.hooks.database.store.take_damaged() {
             let error = Fatal::EngineLost(format!("a block of generation {id} is damaged"));
-            self.keeper.plan_merge_repair(&self.hooks, id, error);
+            self.keeper.repair_generation(&self.hooks, id, error);
         }
 
         self.step_scrub()?;

@@ -20,7 +20,7 @@ pub fn report(metrics: &Metrics, damage: &Damage) {
 /// The label under which the metrics count a file.
 fn file_kind(path: &str) -> &'static str {
     // A damaged checkpoint is counted under the label of the database that contains it.
-    let path = path.strip_suffix("/checkpoint").unwrap_or(path);
+    let path = path.rsplit_once("/checkpoint").map_or(path, |(database, _)| database);
     let name = path.rsplit('/').next().unwrap_or_default();
     // The files `member-tag` and `pair` both tie the WAL to its data directory, so they share a label.
     let name = if name == wal_tag::FILE { wal_pair::FILE } else { name };

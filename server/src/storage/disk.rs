@@ -11,15 +11,15 @@ use super::layout::SNAP_DIR;
 use super::layout::WAL_DIR;
 use crate::failpoint::failpoint;
 use crate::platform;
-use mechi_bulk::{PIECE_BYTES, Steps, give_way};
-use mechi_core::disk::sectors::{self, Holes};
+use mechi_bulk::{Steps, give_way};
+use mechi_core::disk::sectors;
 use mechi_core::disk::{self, Disk};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::retry_on_intr;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::num::NonZeroU64;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -106,7 +106,7 @@ impl RealDisk {
     pub fn uncache_beginning(&self, path: &str, bytes: u64) {
         let Ok(file) = File::open(self.resolve(path)) else { return };
         if let Some(bytes) = NonZeroU64::new(bytes.next_multiple_of(PAGE_BYTES as u64)) {
-            platform::uncache(&file, Some(bytes));
+            platform::uncache(&file, 0, Some(bytes));
         }
     }
 
@@ -122,25 +122,6 @@ impl RealDisk {
     pub fn open_to_read(&self, path: &str) -> io::Result<RealFile> {
         let file = File::open(self.resolve(path)).map_err(|error| disk::context(error, "open", path))?;
         Ok(self.wrap(file, path))
-    }
-
-    /// Copies a file to the path `to` outside this disk, and returns the sectors that could not be read. The copy
-    /// contains zeros in their place.
-    pub fn copy_readable(&self, path: &str, to: &Path) -> io::Result<Holes> {
-        let source = self.open_to_read(path)?;
-        let copy = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(to)?;
-
-        let mut holes = Holes::default();
-        let mut piece = vec![0; PIECE_BYTES];
-        let mut offset = 0;
-        loop {
-            let read = sectors::read_at(&source, &mut piece, offset, &mut holes)?;
-            if read == 0 {
-                return Ok(holes);
-            }
-            copy.write_all_at(&piece[..read], offset)?;
-            offset += read as u64;
-        }
     }
 
     fn wrap(&self, file: File, path: &str) -> RealFile {
@@ -208,7 +189,7 @@ impl Disk for RealDisk {
 
     fn uncache(&self, path: &str) {
         if let Ok(file) = File::open(self.resolve(path)) {
-            platform::uncache(&file, None);
+            platform::uncache(&file, 0, None);
         }
     }
 

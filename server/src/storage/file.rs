@@ -14,6 +14,7 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -105,6 +106,18 @@ impl RealFile {
 
     pub(super) fn disable_readahead(&self) {
         crate::platform::disable_readahead(&self.file);
+    }
+
+    /// Asks the operating system to fetch a part of the file.
+    pub(super) fn read_ahead(&self, offset: u64, bytes: u64) {
+        if let Some(bytes) = NonZeroU64::new(bytes) {
+            crate::platform::read_ahead(&self.file, offset, bytes);
+        }
+    }
+
+    /// Drops a synced part of the file from the page cache.
+    pub(super) fn uncache(&self, offset: u64, bytes: u64) {
+        crate::platform::uncache(&self.file, offset, NonZeroU64::new(bytes));
     }
 
     /// Writes a part of a large file, and syncs it in [`Steps`].

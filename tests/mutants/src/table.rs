@@ -91,7 +91,7 @@ pub const TABLE: &[Mutant] = &[
         "checkpoint_without_seal",
         "a checkpoint names generations that are not sealed",
         &[Simulator(0, "D2"), Lives("is damaged")],
-        &[instead("store/checkpoint.rs", "store.seal(*id)?;", "")],
+        &[instead("store/checkpoint.rs", "generation.seal(store)?;", "let _ = generation;")],
     ),
     mutant(
         "applied_above_commit_at_open",

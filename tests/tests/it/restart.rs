@@ -80,13 +80,14 @@ async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_lost() {
     assert_eq!(look(&server).await, before);
 }
 
-/// Flips a bit in a stopped member's database, where opening it does not read.
+/// Flips a bit in a stopped member's database, where opening it does not read, and deletes the parity.
 fn damage_first_value(server: &Server, before: &Seen) {
     let log = server.data_dir().join(STORE_DIR).join("00000001/db");
     let (mut bytes, value) = (fs::read(&log).expect("readable"), &before.kvs[0].value[1_000..1_064]);
     let at = bytes.windows(value.len()).position(|window| window == value).expect("the value is in sled");
     bytes[at] ^= 1;
-    fs::write(log, bytes).expect("writable");
+    fs::write(&log, bytes).expect("writable");
+    fs::remove_file(log.with_file_name("seal")).expect("removable");
 }
 
 /// Only the WAL has the value: the member restarts itself, and rebuilds its database.

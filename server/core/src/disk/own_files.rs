@@ -22,7 +22,7 @@ pub enum Folder {
     Snapshots,
     /// A database. Version 0.1.0 stored sled's files directly in this folder, without a subfolder for each generation.
     Database,
-    /// A generation of the database, with sled's files.
+    /// A generation of the database, with sled's files and its seal.
     Generation,
     /// sled's large values.
     Blobs,
@@ -99,8 +99,8 @@ impl Folder {
             Self::Member => MEMBER_FILES.contains(&name),
             Self::Wal => is_segment(name) || is_spare(name) || ["vouched", "pair", "member-tag"].contains(&name),
             Self::Snapshots => is_manifest(name) || is_chunk(name),
-            Self::Database => name == "checkpoint" || Self::Generation.has_file(name),
-            Self::Generation => ["db", "conf"].contains(&name) || is_page_table(name),
+            Self::Database => ["checkpoint", "checkpoint-copy"].contains(&name) || Self::Generation.has_file(name),
+            Self::Generation => ["db", "conf", "seal"].contains(&name) || is_page_table(name),
             Self::Blobs => is_decimal(name),
             Self::Import => name == "restored.db",
             Self::Takeover => {
@@ -215,7 +215,7 @@ pub fn generation(name: &str) -> Option<u64> {
 }
 
 /// Whether this names sled's page table, finished or not.
-pub fn is_page_table(name: &str) -> bool {
+fn is_page_table(name: &str) -> bool {
     let finished = name.strip_suffix(".generating").unwrap_or(name);
     let digits = finished.strip_prefix("snap.").unwrap_or_default();
     digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())

@@ -2,7 +2,7 @@
 //!
 //! Small files are written again at once. Chunks, manifests and segments are all repaired in one way: a new snapshot is
 //! made from the database, every chunk of it is checked, and then all older snapshots and the log that it covers are
-//! removed. A merge replaces a damaged generation of the database.
+//! removed. A generation of the database is healed from its parity. If that fails, a merge replaces it.
 //!
 //! Each damaged file is reported to the host only once, however often checks find it before it is repaired.
 
@@ -11,6 +11,7 @@ use super::{Event, Host, Keeper};
 use crate::disk::{self, Disk};
 use crate::outcome::Fatal;
 use crate::snapshot::Damage;
+use crate::store::Store;
 use crate::store::generation::Generation;
 use crate::types::Index;
 use std::collections::BTreeSet;
@@ -116,11 +117,18 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Reports a damaged generation and plans its merge, unless a merge has replaced it already.
-    pub fn plan_merge_repair(&mut self, host: &impl Host, id: u64, error: Fatal) {
-        let is_present = host.catalog().generations().any(|generation| generation.id() == id);
-        if is_present && self.repairs.generations.insert(id) {
-            host.report(Event::Damaged(&Damage { path: self.files.store.clone(), error }));
+    /// Reports a damaged generation, unless a merge has replaced it already. Heals it, or else plans its merge.
+    pub fn repair_generation(&mut self, host: &impl Host, id: u64, error: Fatal) {
+        let catalog = host.catalog();
+        let Some(generation) = catalog.generation(id).filter(|_| !self.repairs.generations.contains(&id)) else {
+            return;
+        };
+
+        host.report(Event::Damaged(&Damage { path: self.files.store.clone(), error }));
+        if host.store().heal(id, generation.blocks()) && generation.check_all(host.store()).is_ok() {
+            host.report(Event::Repaired(&self.files.store));
+        } else {
+            self.repairs.generations.insert(id);
         }
     }
 

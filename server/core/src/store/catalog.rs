@@ -91,6 +91,16 @@ impl Catalog {
         self.closed.iter().chain(self.open.as_ref().map(|writer| &writer.generation))
     }
 
+    /// The generation with this number, unless a merge has replaced it.
+    pub fn generation(&self, id: u64) -> Option<&Generation> {
+        self.generations().find(|generation| generation.id() == id)
+    }
+
+    /// Whether the catalog's generation `id` is sealed, or a checkpoint in progress seals it.
+    pub fn is_sealed(&self, id: u64) -> bool {
+        !self.is_open(id) && !self.unsealed.contains(&id)
+    }
+
     /// Appends records, whose revisions must be higher than all earlier ones. They can be read after
     /// [`Catalog::end_frames`].
     pub fn append(&mut self, store: &impl Store, entries: &[Entry]) -> Result<(), Fatal> {
@@ -115,10 +125,8 @@ impl Catalog {
 
     /// Seals the closed generations at once, instead of at the next checkpoint.
     pub fn seal_closed(&mut self, store: &impl Store) -> Result<(), Fatal> {
-        for id in self.unsealed.drain(..) {
-            store.seal(id)?;
-        }
-        Ok(())
+        let unsealed = std::mem::take(&mut self.unsealed);
+        unsealed.into_iter().filter_map(|id| self.generation(id)).try_for_each(|generation| generation.seal(store))
     }
 
     /// Marks `records` as dead, after a sweep has removed them from the index. Ignores records that were never flushed.

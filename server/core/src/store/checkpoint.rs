@@ -4,8 +4,9 @@
 //! A starting member trusts nothing else in the store. It removes all unlisted generations and replays the WAL from the
 //! checkpoint on. The database therefore recovers from a killed process and from a power cut in the same way.
 //!
-//! Invariant: the generations that the stored checkpoint lists are durable. So a commit seals the new generations
-//! first, then replaces the checkpoint, and only then removes the generations that the old checkpoint needed.
+//! Invariant: the generations that the stored checkpoint lists are durable. So a commit seals the new generations and
+//! reads them back first, then replaces the checkpoint, and only then removes the generations that the old checkpoint
+//! needed.
 
 use super::Store;
 use super::entry::{Entry, Head};
@@ -74,10 +75,11 @@ impl Checkpoint {
     ///
     /// # Errors
     ///
-    /// Any error of the store, or [`Fatal::Bug`] if the encoded checkpoint is larger than [`STATE_BYTES_MAX`].
+    /// Any error of the store, a damaged new generation, or [`Fatal::Bug`] if the encoded checkpoint is larger than
+    /// [`STATE_BYTES_MAX`].
     pub fn commit(&self, store: &impl Store) -> Result<(), Fatal> {
-        for id in &self.unsealed {
-            store.seal(*id)?;
+        for generation in self.generations.iter().filter(|generation| self.unsealed.contains(&generation.id)) {
+            generation.seal(store)?;
         }
 
         let Tally { records, bytes, sum } = self.tally;
@@ -111,6 +113,11 @@ impl Checkpoint {
             Some(checkpoint) => Ok(Some(checkpoint)),
             None => Err(Fatal::EngineLost("the checkpoint is damaged or of a newer version".into())),
         }
+    }
+
+    /// Whether the stored form has the right CRC.
+    pub fn is_intact(bytes: &[u8]) -> bool {
+        frame::is_intact(Kind::Checkpoint, PLACE, bytes)
     }
 
     /// Decodes the stored form; `None` if it is damaged, or of a newer version.
@@ -156,7 +163,7 @@ impl Checkpoint {
                     }
                     previous = summary.revision;
 
-                    generation.push(summary.revision, summary.wire_len);
+                    generation.push(summary);
                     if !generation.is_dead(number) {
                         tally.add(summary);
                         visit(head)?;

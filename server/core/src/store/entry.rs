@@ -144,9 +144,9 @@ pub(crate) fn decode_entries(base: Revision, payload: &[u8], stamps: Stamps) -> 
     entries
 }
 
-/// Appends the head of `entry` to the payload of a key frame.
-pub(super) fn encode_head(entry: &Entry, out: &mut Vec<u8>) {
-    let Summary { revision, tombstone, crc, wire_len } = entry.summary();
+/// Appends the head of `entry`, which has this `summary`, to the payload of a key frame.
+pub(super) fn encode_head(entry: &Entry, summary: Summary, out: &mut Vec<u8>) {
+    let Summary { revision, tombstone, crc, wire_len } = summary;
     let Fields { key, create_revision, version, lease, .. } = entry.record.fields().unwrap_or_default();
 
     put_varint(out, revision.main as u64);

@@ -83,10 +83,11 @@ pub(super) fn is_intact(kind: Kind, place: Place, frame: &[u8]) -> bool {
 
 /// Returns the frame's raw bytes; `None` if it is not intact. A compressed frame is unpacked into `unpacked`.
 pub(super) fn decode<'a>(kind: Kind, place: Place, frame: &'a [u8], unpacked: &'a mut Vec<u8>) -> Option<&'a [u8]> {
-    if !is_intact(kind, place, frame) {
-        return None;
-    }
+    if is_intact(kind, place, frame) { unpack(frame, unpacked) } else { None }
+}
 
+/// Returns the raw bytes of an intact frame.
+fn unpack<'a>(frame: &'a [u8], unpacked: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let raw_bytes = u32_at(frame, RAW_BYTES_AT)? as usize;
     let payload = &frame[HEADER_BYTES..];
     match frame[COMPRESSION_AT] {
@@ -108,18 +109,22 @@ pub struct Buffers {
 }
 
 impl Buffers {
-    /// Reads the raw bytes of a frame; `None` if it is missing, damaged, or of another kind.
-    pub(super) fn read(
+    /// Reads a frame; false if it is missing, damaged, or of another kind.
+    pub(super) fn load(
         &mut self,
         store: &impl Store,
         kind: Kind,
         generation: u64,
         blocks: Range<u32>,
-    ) -> Result<Option<&[u8]>, Fatal> {
+    ) -> Result<bool, Fatal> {
         let place = Place { generation, block: blocks.start };
         self.stored.clear();
-        let is_found = store.read_into(generation, blocks, &mut self.stored)?;
-        Ok(if is_found { decode(kind, place, &self.stored, &mut self.unpacked) } else { None })
+        Ok(store.read_into(generation, blocks, &mut self.stored)? && is_intact(kind, place, &self.stored))
+    }
+
+    /// The raw bytes of the frame that [`Buffers::load`] has just found intact.
+    pub(super) fn raw(&mut self) -> Option<&[u8]> {
+        unpack(&self.stored, &mut self.unpacked)
     }
 
     /// The memory that the buffers take.

@@ -10,6 +10,7 @@
 use super::Store;
 use super::entry::{Entry, Head, Stamps, Summary, decode_entry, decode_head};
 use super::frame::{self, Buffers, Kind, Place};
+use super::tally::Tally;
 use crate::limits::BLOCK_BYTES_MAX;
 use crate::outcome::Fatal;
 use crate::types::Revision;
@@ -65,6 +66,8 @@ pub struct Generation {
     bytes: u64,
     /// The part of `bytes` that is in dead records.
     dead_bytes: u64,
+    /// The tally of the live records.
+    pub(super) tally: Tally,
 }
 
 impl Generation {
@@ -120,13 +123,14 @@ impl Generation {
     }
 
     /// The number of blocks.
-    pub(super) fn blocks(&self) -> u32 {
+    pub fn blocks(&self) -> u32 {
         let end_of = |frames: &[Frame]| frames.last().map_or(0, |frame| frame.blocks.end);
         end_of(&self.values).max(end_of(&self.keys))
     }
 
     /// Adds the next record. If the generation was loaded from a checkpoint, the record may be marked as dead already.
-    pub(super) fn push(&mut self, revision: Revision, wire_len: u32) {
+    pub(super) fn push(&mut self, record: Summary) {
+        let Summary { revision, wire_len, .. } = record;
         let number = self.records;
         let continues_span = number > 0 && revision == Revision::new(self.last().main + 1, 0);
         if !continues_span {
@@ -138,8 +142,9 @@ impl Generation {
 
         self.records += 1;
         self.bytes += accounted_bytes(wire_len);
+        self.tally.add(record);
         if self.is_dead(number) {
-            self.count_dead(wire_len);
+            self.count_dead(record);
         }
     }
 
@@ -148,13 +153,14 @@ impl Generation {
         let Some(number) = self.find(record.revision) else { return };
         if !self.is_dead(number) {
             self.dead[number as usize / 64] |= 1 << (number % 64);
-            self.count_dead(record.wire_len);
+            self.count_dead(*record);
         }
     }
 
-    fn count_dead(&mut self, wire_len: u32) {
+    fn count_dead(&mut self, record: Summary) {
         self.dead_records += 1;
-        self.dead_bytes += accounted_bytes(wire_len);
+        self.dead_bytes += accounted_bytes(record.wire_len);
+        self.tally.remove(record);
         debug_assert!(self.dead_records <= self.records, "a record dies only once");
     }
 
@@ -213,8 +219,27 @@ impl Generation {
         live_count
     }
 
-    /// Reads live records from a value frame. `is_wanted` selects them by their numbers. If the frame is damaged, it
-    /// reads them from a snapshot instead.
+    /// Reads the raw bytes of a frame; `None` if it is damaged, and the store cannot heal it.
+    pub(super) fn read<'a>(
+        &self,
+        store: &impl Store,
+        kind: Kind,
+        frame: &Frame,
+        buffers: &'a mut Buffers,
+    ) -> Result<Option<&'a [u8]>, Fatal> {
+        if !buffers.load(store, kind, self.id, frame.blocks.clone())? {
+            store.note_damage(self.id);
+            // The store may heal this frame although it cannot heal all.
+            store.heal(self.id, self.blocks());
+            if !buffers.load(store, kind, self.id, frame.blocks.clone())? {
+                return Ok(None);
+            }
+        }
+        Ok(buffers.raw())
+    }
+
+    /// Reads live records from a value frame. `is_wanted` selects them by their numbers. If the frame cannot be healed,
+    /// it reads them from a snapshot instead.
     ///
     /// # Errors
     ///
@@ -231,7 +256,7 @@ impl Generation {
             return Ok(Vec::new());
         }
 
-        if let Some(raw) = Buffers::default().read(store, Kind::Values, self.id, frame.blocks.clone())?
+        if let Some(raw) = self.read(store, Kind::Values, frame, &mut Buffers::default())?
             && let Some(entries) = decode_values(raw, |revision| wanted.binary_search(&revision).is_ok())
             && has_revisions(&entries, &wanted)
         {
@@ -254,7 +279,8 @@ impl Generation {
         wanted.dedup();
         let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
 
-        let mut salvaged = store.salvage(self.id, *first..=*last);
+        store.note_damage(self.id);
+        let mut salvaged = store.salvage(*first..=*last);
         salvaged.retain(|entry| wanted.binary_search(&entry.revision).is_ok());
         if has_revisions(&salvaged, &wanted) { Ok(salvaged) } else { Err(self.damaged(frame)) }
     }
@@ -262,7 +288,7 @@ impl Generation {
     /// Reads all heads of a key frame, also those of dead records. Returns `None` if the frame is damaged.
     pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<Vec<Head>>, Fatal> {
         let mut buffers = Buffers::default();
-        let Some(raw) = buffers.read(store, Kind::Keys, self.id, frame.blocks.clone())? else { return Ok(None) };
+        let Some(raw) = self.read(store, Kind::Keys, frame, &mut buffers)? else { return Ok(None) };
 
         let mut heads = Vec::new();
         let mut at = 0;
@@ -273,6 +299,24 @@ impl Generation {
 
         let is_complete = at == raw.len() && heads.len() == frame.records.len();
         Ok(is_complete.then_some(heads))
+    }
+
+    /// Makes the generation durable, and proves that by reading it back.
+    pub(super) fn seal(&self, store: &impl Store) -> Result<(), Fatal> {
+        store.seal(self.id)?;
+        self.check_all(store)
+    }
+
+    /// Checks the CRC of every frame.
+    ///
+    /// # Errors
+    ///
+    /// A frame is damaged, or the store fails.
+    pub fn check_all(&self, store: &impl Store) -> Result<(), Fatal> {
+        for number in 0..self.values.len() + self.keys.len() {
+            self.check(store, number)?.transpose()?;
+        }
+        Ok(())
     }
 
     /// Checks the CRC of frame `number`. The value frames are numbered first, and the key frames after them.
@@ -325,9 +369,9 @@ pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry))
         let Some(frame_bytes) = frame::claimed_bytes(&first_block) else { return Ok(()) };
         let end = start.saturating_add(frame_bytes.div_ceil(BLOCK_BYTES_MAX) as u32);
 
-        let is_key_frame = buffers.read(store, Kind::Keys, id, start..end)?.is_some();
+        let is_key_frame = buffers.load(store, Kind::Keys, id, start..end)?;
         if !is_key_frame {
-            let raw = buffers.read(store, Kind::Values, id, start..end)?;
+            let raw = if buffers.load(store, Kind::Values, id, start..end)? { buffers.raw() } else { None };
             let Some(entries) = raw.and_then(|raw| decode_values(raw, |_| true)) else { return Ok(()) };
             for entry in entries {
                 visit(entry);
@@ -366,6 +410,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn summary(revision: Revision) -> Summary {
+        Summary { revision, tombstone: false, crc: 0, wire_len: 0 }
+    }
+
     proptest! {
         #[test]
         fn the_live_records_of_any_range_are_counted(
@@ -375,7 +423,7 @@ mod tests {
         ) {
             let mut generation = Generation::new(1);
             for (main, is_dead) in (1..).zip(&is_dead) {
-                generation.push(Revision::new(main, 0), 0);
+                generation.push(summary(Revision::new(main, 0)));
                 let number = main as usize - 1;
                 generation.dead[number / 64] |= u64::from(*is_dead) << (number % 64);
             }
@@ -390,7 +438,7 @@ mod tests {
         ) {
             let revisions: Vec<_> = revisions.into_iter().map(|(main, sub)| Revision::new(main, sub)).collect();
             let mut generation = Generation::new(1);
-            revisions.iter().for_each(|revision| generation.push(*revision, 0));
+            revisions.iter().for_each(|revision| generation.push(summary(*revision)));
             for probe in (0..42).flat_map(|main| (0..4).map(move |sub| Revision::new(main, sub))) {
                 prop_assert_eq!(generation.count_below(probe) as usize, revisions.partition_point(|at| *at < probe));
                 prop_assert_eq!(generation.find(probe).map(|number| number as usize), revisions.binary_search(&probe).ok());

@@ -134,7 +134,7 @@ impl Store for MemStore {
         self.change(|content| content.checkpoint = Some(Bytes::copy_from_slice(bytes)))
     }
 
-    fn salvage(&self, _: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
+    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
         self.content.borrow().snapshot.iter().filter(|entry| revisions.contains(&entry.revision)).cloned().collect()
     }
 }

@@ -12,6 +12,7 @@ use super::Store;
 use super::catalog::Catalog;
 use super::checkpoint::Scan;
 use super::generation::Generation;
+use super::tally::Tally;
 use super::writer::Writer;
 use crate::outcome::Fatal;
 use std::collections::BTreeSet;
@@ -84,7 +85,8 @@ impl Catalog {
         true
     }
 
-    /// Copies one slice of the merge in progress. After the last slice, the copy replaces its sources.
+    /// Copies one slice of the merge in progress. After the last slice, the copy replaces its sources, if it has the
+    /// tally of their live records.
     ///
     /// The caller must ensure that no [`Scan`] of a checkpoint is in progress. The merge may replace generations that
     /// the scan is reading, and the next checkpoint would then remove them.
@@ -95,6 +97,12 @@ impl Catalog {
         }
 
         merge.writer.end_frames(store)?;
+        let (mut wanted, found) = (Tally::default(), merge.writer.generation.tally);
+        self.closed[merge.sources.clone()].iter().for_each(|source| wanted.merge(&source.tally));
+        if found != wanted {
+            return Err(Fatal::EngineLost(format!("a merge has copied {found:?} of {wanted:?}")));
+        }
+
         let merge = self.merge.take().expect("a merge is in progress");
         self.replace_sources(merge);
         Ok(())

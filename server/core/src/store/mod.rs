@@ -1,13 +1,16 @@
 //! The database: every retained revision, in append-only generations. The server keeps each generation in sled.
 //!
 //! A *generation* contains the records of a range of revisions. New records go to the single *open* generation. When it
-//! is full it is *closed*, and the next checkpoint *seals* it: it is synced, and never changes again. Compaction only
-//! marks records as *dead*. A *merge* frees their space, by copying the live records into a new generation.
+//! is full it is *closed*, and the next checkpoint *seals* it: it is synced and read back, and never changes again.
+//! Compaction only marks records as *dead*. A *merge* frees their space, by copying the live records into a new
+//! generation.
 //!
 //! Invariants:
 //!
 //! - A starting member trusts only the checkpoint and the sealed generations that it lists. So it does not matter which
 //!   other data sled preserves in a crash.
+//! - A checkpoint lists a generation only after all its frames were read back from the disk.
+//! - A merge replaces its sources only by a copy with the tally of their live records.
 //! - The database can be rebuilt from snapshot and WAL at any time.
 //!
 //! The modules are listed in reading order.
@@ -59,7 +62,7 @@ pub trait Store {
         Ok(())
     }
 
-    /// Makes a generation durable. Nothing is appended to it afterwards.
+    /// Makes a generation durable. Nothing is appended to it afterwards, and later reads return what the disk has.
     fn seal(&self, generation: u64) -> Result<(), Fatal>;
 
     /// Removes all generations except `kept`.
@@ -71,8 +74,16 @@ pub trait Store {
     /// Replaces the checkpoint, atomically and durably.
     fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal>;
 
-    /// Reports that a generation is damaged, and reads the records in `revisions` from a snapshot instead, if possible.
-    fn salvage(&self, generation: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry>;
+    /// Repairs a sealed generation of `block_count` blocks from its own parity. Returns whether it is whole now.
+    fn heal(&self, _generation: u64, _block_count: u32) -> bool {
+        false
+    }
+
+    /// Notes that a read has met damage in a generation, so that the keeper reports and repairs it.
+    fn note_damage(&self, _generation: u64) {}
+
+    /// Reads the records in `revisions` from a snapshot, if possible, for a frame that cannot be healed.
+    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry>;
 }
 
 /// Takes the position of a revision in the caller's list, and its record in wire form.

@@ -49,7 +49,7 @@ impl Reading {
     ///
     /// # Errors
     ///
-    /// The store fails, or a frame is damaged and no snapshot has its records.
+    /// The store fails, or a frame cannot be healed and no snapshot has its records.
     pub fn step(
         &mut self,
         catalog: &Catalog,
@@ -81,7 +81,7 @@ impl Reading {
 
 impl FrameRead<'_> {
     fn run(mut self, store: &impl Store, buffers: &mut Buffers, visit: Visit<'_>) -> Result<(), Fatal> {
-        if let Some(raw) = buffers.read(store, Kind::Values, self.generation.id(), self.frame.blocks.clone())? {
+        if let Some(raw) = self.generation.read(store, Kind::Values, self.frame, buffers)? {
             self.visit_frame(raw, visit);
         }
 

@@ -47,8 +47,9 @@ impl Writer {
             }
 
             encode_entry(Revision::default(), entry, Stamps::Included, &mut self.values);
-            encode_head(entry, &mut self.keys);
-            self.generation.push(entry.revision, wire_len as u32);
+            let summary = entry.summary();
+            encode_head(entry, summary, &mut self.keys);
+            self.generation.push(summary);
         }
         self.write(store, first_block, blocks)
     }

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
 Nothing is written to the data directory. Damage is printed with its place, and makes the exit code 1.
-sled writes when it opens a database, so the database is first copied to the temporary directory (TMPDIR).
 
 Examples:
   mechi dump --data-dir default.etcd

@@ -1,6 +1,4 @@
 //! Prints the database: its checkpoint, its generations, and whether their records match its sums.
-//!
-//! sled cannot open without writing, so a copy is opened.
 
 use super::arguments::Arguments;
 use super::fact::Out;
@@ -8,23 +6,16 @@ use super::keys::Keys;
 use super::snapshots;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder::{self, STORE_DIR};
-use crate::storage::store::SledStore;
-use anyhow::{Context, Result, bail};
-use mechi_core::disk::Disk;
-use mechi_core::disk::own_files::Folder;
+use crate::storage::store::{Checked, SledStore};
+use anyhow::Result;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::checkpoint::{Checkpoint, Scan};
 use mechi_core::store::entry::Entry;
 use mechi_core::store::generation::visit_unsealed;
 use mechi_core::store::tally::Tally;
 use serde_json::json;
-use std::fs::{self, DirBuilder};
-use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
-
-/// The number of names that are tried for the temporary folder.
-const TEMPORARY_NAME_ATTEMPTS: usize = 1000;
+use std::fs;
+use std::path::Path;
 
 /// Prints each database in the folder `member`.
 pub(super) fn dump_all(member: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
@@ -59,21 +50,11 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
 
     // Name a snapshot folder that does not exist ("none"), so that the store cannot hide damage by falling back on the
     // snapshots.
-    let copy = TemporaryFolder::create()?;
-    copy_own_files(path, &copy.path, Folder::Database, out)
-        .with_context(|| format!("copy {} to read it", path.display()))?;
-    let store = SledStore::new(RealDisk::new(&copy.path), ".", "none");
-    let printed = print_contents(&store, arguments, out);
-    // An error does not matter, since the copy is removed anyway.
-    let _ = store.close();
-
-    match printed {
-        // Report an error of the database as damage, under the original's path rather than the copy's, and continue.
-        Err(error) if error.is::<Fatal>() => {
-            let about_original = error.to_string().replace(&*copy.path.to_string_lossy(), &path.to_string_lossy());
-            out.damage(&name, None, &about_original)?;
-            Ok(())
-        }
+    let store = SledStore::new(RealDisk::new(path.parent().unwrap_or(path)), &name, "none");
+    store.set_may_write(false);
+    match print_contents(&store, arguments, out) {
+        // Report an error of the database as damage, and continue.
+        Err(error) if error.is::<Fatal>() => Ok(out.damage(&name, None, &error.to_string())?),
         printed => printed,
     }
 }
@@ -114,7 +95,7 @@ fn print_contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Re
     for id in unsealed {
         let first_new_revision = revision + 1;
         let mut records: u64 = 0;
-        // A kill may have left a generation that sled cannot open; the next start removes it anyway.
+        // A kill may have left a generation without a log; the next start removes it anyway.
         let _ = visit_unsealed(store, id, &mut |entry| {
             // Skip older records: they are duplicates that an unfinished merge has written.
             if entry.revision.main >= first_new_revision {
@@ -157,6 +138,16 @@ fn print_sealed(
     snapshots::print_state(&checkpoint.meta, out)?;
     snapshots::print_tally(&checkpoint.tally, out)?;
 
+    if let Some(file) = store.damaged_checkpoint() {
+        out.damage(&file, None, "it is lost or damaged; the checkpoint's other file is intact")?;
+    }
+    for generation in &checkpoint.generations {
+        let mut parts = (0..).map(|number| store.check_sealed(generation.id(), number));
+        if let Some(Err(error)) = parts.find(|checked| !matches!(checked, Ok(Checked::Intact(_)))) {
+            out.damage(store.dir(), None, &error.to_string())?;
+        }
+    }
+
     // The keys are not needed, but reading them checks them against the checkpoint's tally.
     checkpoint.read_keys(store, &mut |_| Ok(()))?;
     for generation in &checkpoint.generations {
@@ -183,53 +174,4 @@ fn print_sealed(
         }
     }
     Ok(tally)
-}
-
-/// A temporary folder for a copy; removed when dropped.
-struct TemporaryFolder {
-    path: PathBuf,
-}
-
-impl TemporaryFolder {
-    /// Creates one that only this user can enter.
-    fn create() -> Result<Self> {
-        for number in 0..TEMPORARY_NAME_ATTEMPTS {
-            let path = std::env::temp_dir().join(format!("mechi-dump-{}-{number}", std::process::id()));
-            match DirBuilder::new().mode(0o700).create(&path) {
-                Ok(()) => return Ok(Self { path }),
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error).with_context(|| format!("create {}", path.display())),
-            }
-        }
-        bail!("the temporary folder is full of dumps")
-    }
-}
-
-impl Drop for TemporaryFolder {
-    fn drop(&mut self) {
-        // A failed removal cannot be handled here.
-        let _ = fs::remove_dir_all(&self.path);
-    }
-}
-
-/// Copies Mechi's own files of a `folder`, and reports the sectors that cannot be read.
-fn copy_own_files(from: &Path, to: &Path, folder: Folder, out: &mut Out) -> Result<()> {
-    let source = RealDisk::new(from);
-    for name in source.list("")?.iter().filter(|name| folder.owns(name)) {
-        let path = source.resolve(name);
-        if let Some(subfolder) = folder.subfolder(name).filter(|_| path.is_dir()) {
-            fs::create_dir(to.join(name))?;
-            copy_own_files(&path, &to.join(name), subfolder, out)?;
-            continue;
-        }
-
-        if !path.is_file() {
-            continue;
-        }
-        for hole in source.copy_readable(name, &to.join(name))?.ranges() {
-            let what = format!("{} bytes cannot be read", hole.end - hole.start);
-            out.damage(&path.display().to_string(), Some(hole.start), &what)?;
-        }
-    }
-    Ok(())
 }

@@ -51,7 +51,7 @@ pub(super) fn read(
     let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
     let Identity { cluster_id, member_id, voters, .. } = read_identity(&arguments.data_dir, notes)?;
 
-    let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE_ADVICE)?;
+    let databases = DatabaseFiles::all(&arguments.data_dir).context(UNREADABLE_ADVICE)?;
     let database = DatabaseFiles::fullest(&databases);
     // Early versions did not write the file named `vouched`, so its absence need not be damage. A WAL tag, or a
     // database in the current format, shows that the directory is from a version that writes it.

@@ -37,14 +37,10 @@ pub(super) struct Restored {
 
 /// Makes the database writable after a successful rehearsal (the read-only replay in `examine.rs`), and removes the
 /// generations that were written after its checkpoint.
-pub(super) fn adopt(disk: &RealDisk, Restored { store, catalog, .. }: &Restored) -> Result<()> {
+pub(super) fn adopt(Restored { store, catalog, .. }: &Restored) -> Result<()> {
     let sealed: Vec<u64> = catalog.generations().map(Generation::id).collect();
     store.set_may_write(true);
-    store.retain(&sealed)?;
-
-    // If a later read finds a damaged block in a sealed generation, it falls back to opening sled, which writes to the
-    // disk. So make room for that now.
-    if sealed.is_empty() { Ok(()) } else { make_room(disk, 0) }
+    Ok(store.retain(&sealed)?)
 }
 
 /// Restores the state from the database's checkpoint. If the checkpoint is unusable, sets the database aside and fills
@@ -55,8 +51,8 @@ pub(super) fn restore(disk: &RealDisk, base: &mut Base<RealDisk>, cluster_id: u6
     let had_other_formats = set_other_formats_aside(disk)?;
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
 
-    // Restoring a checkpoint opens sled, which needs room to write. Without a checkpoint we free nothing yet, because
-    // that could delete a database that was set aside and is still needed.
+    // The replay may need room to write. Without a checkpoint we free nothing yet, because that could delete a database
+    // that was set aside and is still needed.
     if has_checkpoint {
         make_room(disk, 0)?;
     }

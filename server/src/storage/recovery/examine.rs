@@ -1,10 +1,10 @@
 //! The first half of a start, which checks that the WAL is complete without changing any of the member's files.
 //!
-//! Opening the WAL replaces segments, opening sled writes to its files, and a replay deletes the generations after the
-//! checkpoint. Any of these files may hold the last copy of acknowledged writes, or the only proof that the WAL has
-//! lost them. So a start first *rehearses*: it restores the checkpoint without opening sled, replays the WAL, and
-//! compares the result with the [`Evidence`]: the writes that the WAL must contain, according to the database and the
-//! snapshots. Usually the member can run on the resulting state, so the WAL is replayed only once.
+//! Opening the WAL replaces segments, and a replay deletes the generations after the checkpoint. Any of these files may
+//! hold the last copy of acknowledged writes, or the only proof that the WAL has lost them. So a start first
+//! *rehearses*: it restores the checkpoint, replays the WAL, and compares the result with the [`Evidence`]: the writes
+//! that the WAL must contain, according to the database and the snapshots. Usually the member can run on the resulting
+//! state, so the WAL is replayed only once.
 //!
 //! A rehearsal has to write if it exceeds memory or rebuilds the database. These writes go to an [`Overlay`], and are
 //! discarded. If the overlay has no room, the start cannot tell whether the WAL is complete, and refuses.
@@ -15,7 +15,7 @@ use super::overlay::Overlay;
 use super::salvage::{self, DatabaseFiles};
 use super::{Settings, folder, refusal};
 use crate::storage::disk::RealDisk;
-use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
 use crate::storage::store::SledStore;
 use anyhow::Result;
 use mechi_core::apply::state::State;
@@ -57,8 +57,8 @@ pub(super) struct Replayed {
 ///
 /// The member must not start. The message tells the operator what to do next.
 pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity) -> Result<Examined> {
-    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))
-        .map_err(|error| refusal::advise(error.into(), identity.member_id))?;
+    let databases =
+        DatabaseFiles::all(disk.root()).map_err(|error| refusal::advise(error.into(), identity.member_id))?;
     let examine_with = |reading| {
         let evidence = Evidence::read(&salvage::member_files(disk, identity)?, &databases, reading)?;
         Examination { disk, settings, identity, evidence }.run()

@@ -163,8 +163,16 @@ impl Store for Overlay<'_> {
         Ok(())
     }
 
-    fn salvage(&self, id: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-        self.store_of(id).salvage(id, revisions)
+    fn heal(&self, id: u64, block_count: u32) -> bool {
+        self.store_of(id).heal(id, block_count)
+    }
+
+    fn note_damage(&self, id: u64) {
+        self.store_of(id).note_damage(id);
+    }
+
+    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
+        self.scratch.salvage(revisions)
     }
 }
 

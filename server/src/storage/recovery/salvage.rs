@@ -6,25 +6,20 @@
 
 use super::identity::Identity;
 use super::{folder, wal_tag};
-use crate::limits::SALVAGE_MISSES_MAX;
 use crate::storage::disk::{RealDisk, unless_lost};
 use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR, SNAP_DIR, STORE_DIR, WAL_DIR, generation_name};
-use crate::storage::store::{LOG, SledStore};
+use crate::storage::store::{LOG, Patches, Sealed, SledStore, checkpoint_files};
 use anyhow::Result;
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
 use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::store::Store;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::types::Index;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-
-/// The subfolder of the scratch folder that holds the copy of a generation.
-const COPY_DIR: &str = "copy";
 
 /// The name of a snapshot folder that does not exist. A store normally replaces damaged records with copies from the
 /// snapshots, and this name turns that off.
@@ -33,8 +28,6 @@ const NO_SNAPSHOTS: &str = "none";
 /// The files of a database, which are never opened for writing.
 pub struct DatabaseFiles {
     folder: PathBuf,
-    /// The folder into which a generation is copied before sled opens it, because opening writes to the files.
-    scratch: PathBuf,
     /// The bytes of the checkpoint, unless it is missing or lost.
     checkpoint: Option<Vec<u8>>,
     generations: Vec<u64>,
@@ -47,24 +40,24 @@ impl DatabaseFiles {
     ///
     /// [`Fatal::Io`] if a folder or a checkpoint cannot be read for a reason other than damage. It may hold the only
     /// evidence that the WAL lacks writes.
-    pub fn all(data_dir: &Path, scratch: &Path) -> Result<Vec<Self>, Fatal> {
+    pub fn all(data_dir: &Path) -> Result<Vec<Self>, Fatal> {
         let member = data_dir.join(MEMBER_DIR);
         let mut databases = Vec::new();
         for name in list_unless_lost(&member)? {
             if own_files::is_aside(&name) {
-                databases.push(Self::read(member.join(name), scratch)?);
+                databases.push(Self::read(member.join(name))?);
             }
         }
 
-        databases.push(Self::read(data_dir.join(STORE_DIR), scratch)?);
+        databases.push(Self::read(data_dir.join(STORE_DIR))?);
         Ok(databases)
     }
 
     /// Lists the generations and reads the checkpoint in advance, because [`Remains`] cannot report their errors.
-    fn read(folder: PathBuf, scratch: &Path) -> Result<Self, Fatal> {
+    fn read(folder: PathBuf) -> Result<Self, Fatal> {
         let generations = list_unless_lost(&folder)?.iter().filter_map(|name| own_files::generation(name)).collect();
         let checkpoint = read_checkpoint(&folder)?;
-        Ok(Self { folder, scratch: scratch.to_owned(), checkpoint, generations })
+        Ok(Self { folder, checkpoint, generations })
     }
 
     /// Chooses the database with the newest checkpoint from [`DatabaseFiles::all`], and among equals the largest.
@@ -76,45 +69,10 @@ impl DatabaseFiles {
         all.iter().max_by_key(rank).expect("there is at least one")
     }
 
-    /// Copies the readable parts of a generation into the database at `target`.
-    fn copy_generation(&self, id: u64, target: &Path) -> io::Result<()> {
-        let name = generation_name(id);
-        let source = RealDisk::new(self.folder.join(&name));
-        let copy = target.join(&name);
-        assert_ne!(copy, source.root(), "a copy onto itself would truncate the generation");
-
-        fs::create_dir_all(&copy)?;
-        for file in source.list("")? {
-            if Folder::Generation.owns(&file) && source.resolve(&file).is_file() {
-                source.copy_readable(&file, &copy.join(&file))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Concatenates all blocks that sled can read from a copy of a generation.
-    fn read_blocks(&self, id: u64) -> io::Result<Vec<u8>> {
-        let copy = self.scratch.join(COPY_DIR);
-        self.copy_generation(id, &copy)?;
-        let store = SledStore::new(RealDisk::new(&copy).with_syncs(false), ".", NO_SNAPSHOTS);
-
-        // The number of blocks is unknown, so a long run of missing ones counts as the end.
-        let mut bytes = Vec::new();
-        let mut misses = 0;
-        for block in 0..u32::MAX {
-            match store.read(id, block..block + 1) {
-                Ok(Some(read)) => {
-                    bytes.extend(read);
-                    misses = 0;
-                }
-                Ok(None) if misses < SALVAGE_MISSES_MAX => misses += 1,
-                _ => break,
-            }
-        }
-
-        // A failed close does not matter, because the caller removes the copy.
-        let _ = store.close();
-        Ok(bytes)
+    /// Opens a generation without sled; `None` if its log cannot be opened.
+    fn sealed(&self, id: u64) -> Option<Sealed> {
+        let opened = Sealed::open(&RealDisk::new(&self.folder), &generation_name(id));
+        opened.inspect_err(|error| tracing::warn!(generation = id, %error, "not salvaged")).ok()
     }
 }
 
@@ -131,17 +89,22 @@ impl Remains for DatabaseFiles {
         RealDisk::new(&self.folder).open_to_read(&join(&generation_name(id), LOG))
     }
 
-    fn blocks(&self, id: u64) -> Vec<u8> {
-        let blocks = self.read_blocks(id);
-        own_files::remove(&RealDisk::new(&self.scratch), Folder::Scratch, "", COPY_DIR);
+    fn patches(&self, id: u64) -> Patches {
+        self.sealed(id).map(|mut sealed| sealed.restore().clone()).unwrap_or_default()
+    }
 
-        match blocks {
-            Ok(blocks) => blocks,
-            Err(error) => {
-                tracing::warn!(generation = id, %error, "not salvaged");
-                Vec::new()
+    fn blocks(&self, id: u64) -> Vec<u8> {
+        let Some(mut sealed) = self.sealed(id) else { return Vec::new() };
+        sealed.restore();
+
+        let mut bytes = Vec::new();
+        for block in 0..sealed.block_count() {
+            let intact_bytes = bytes.len();
+            if !sealed.read(block..block + 1, &mut bytes) {
+                bytes.truncate(intact_bytes);
             }
         }
+        bytes
     }
 }
 
@@ -153,8 +116,9 @@ fn list_unless_lost(folder: &Path) -> Result<Vec<String>, Fatal> {
 
 /// Reads the checkpoint of the database in `folder`; `None` if it is missing or lost.
 pub(super) fn read_checkpoint(folder: &Path) -> Result<Option<Vec<u8>>, Fatal> {
-    let path = folder.join("checkpoint");
-    unless_lost(fs::read(&path)).map_err(disk::fatal(format!("read {}", path.display())))
+    let stored = checkpoint_files::read(&RealDisk::new(folder), "");
+    let stored = stored.map_err(disk::fatal(format!("read {}", folder.join("checkpoint").display())))?;
+    Ok(stored.map(|stored| stored.bytes))
 }
 
 /// Describes the files of the member with this `identity` for the core.
@@ -190,7 +154,7 @@ fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_byt
     disk::ensure_dir(disk, SCRATCH_DIR)?;
     disk::ensure_dir(disk, dir)?;
 
-    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))?;
+    let databases = DatabaseFiles::all(disk.root())?;
     let member = member_files(disk, identity)?;
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed)?;
     let scratch = Scratch { disk, dir, store, resident_bytes };

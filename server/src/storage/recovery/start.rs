@@ -156,7 +156,7 @@ impl Attempt<'_> {
 
         let replayed = match replayed {
             Some(replayed) => {
-                database::adopt(self.disk, &replayed.restored)?;
+                database::adopt(&replayed.restored)?;
                 replayed
             }
             None => self.replay(&mut base).map_err(|error| refusal::advise(error, self.settings.identity.member_id))?,
@@ -267,10 +267,13 @@ impl Attempt<'_> {
     }
 }
 
-/// Returns the database's damage, if the database was rebuilt because of damage.
+/// Returns the damage of the database that the start has repaired: by a rebuild, or from the checkpoint's other file.
 fn database_damage(restored: &Restored) -> Option<Damage> {
-    let Some(Unusable::Damaged(_)) = restored.rebuilt else { return None };
-    Some(Damage { path: STORE_DIR.to_owned(), error: Fatal::EngineLost("the database has failed its checks".into()) })
+    let (path, why) = match restored.rebuilt {
+        Some(Unusable::Damaged(_)) => (STORE_DIR.to_owned(), "the database has failed its checks"),
+        _ => (restored.store.damaged_checkpoint()?, "a file of the checkpoint is damaged"),
+    };
+    Some(Damage { path, error: Fatal::EngineLost(why.into()) })
 }
 
 /// Returns the damaged snapshot files, if the start had to fall back to an older snapshot or to the WAL alone.

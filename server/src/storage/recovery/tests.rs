@@ -111,6 +111,12 @@ fn kill(opened: Opened) -> PathBuf {
     opened.disk.resolve(folder::STORE_DIR)
 }
 
+const CHECKPOINT_FILES: [&str; 2] = ["checkpoint", "checkpoint-copy"];
+
+fn remove_checkpoint(store: &Path) {
+    CHECKPOINT_FILES.iter().for_each(|name| fs::remove_file(store.join(name)).unwrap());
+}
+
 /// Flips bits all over a file.
 fn garble(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
@@ -137,8 +143,8 @@ fn a_damaged_database_is_rebuilt() {
     let damages: [(&str, Damage); 7] = [
         ("deleted", |store| fs::remove_dir_all(store).unwrap()),
         ("of another version", |store| fs::rename(store, store.with_file_name(STORE_OF_A_BOOT)).unwrap()),
-        ("without its checkpoint", |store| fs::remove_file(store.join("checkpoint")).unwrap()),
-        ("garbled checkpoint", |store| garble(&store.join("checkpoint"))),
+        ("without its checkpoint", remove_checkpoint),
+        ("garbled checkpoint", |store| CHECKPOINT_FILES.iter().for_each(|name| garble(&store.join(name)))),
         ("without a generation", |store| fs::remove_dir_all(store.join("00000002")).unwrap()),
         ("truncated", |store| fs::write(store.join("00000002/db"), "").unwrap()),
         ("garbled", |store| garble(&store.join("00000002/db"))),
@@ -150,6 +156,40 @@ fn a_damaged_database_is_rebuilt() {
         assert!(opened.rebuilt.is_some(), "{name}");
         assert_holds(&opened, 60);
     }
+}
+
+#[test]
+fn one_file_of_the_checkpoint_is_enough_and_a_start_writes_the_other_again() {
+    let delete: fn(&Path) = |path| fs::remove_file(path).unwrap();
+    let [first, copy] = CHECKPOINT_FILES;
+    for (name, harm, is_damage) in
+        [(first, delete, true), (first, garble, true), (copy, garble, true), (copy, delete, false)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let store = kill(run(dir.path()));
+        let intact = fs::read(store.join(name)).unwrap();
+        harm(&store.join(name));
+
+        let opened = open(&settings(dir.path(), "boot-1")).unwrap();
+        assert_eq!((opened.rebuilt.as_ref(), opened.audit.repaired.len()), (None, usize::from(is_damage)), "{name}");
+        assert_holds(&opened, 60);
+        assert_eq!(fs::read(store.join(name)).unwrap(), intact);
+    }
+}
+
+#[test]
+fn after_a_crash_between_the_checkpoints_two_files_the_newer_one_counts_and_replaces_the_older() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = run(dir.path());
+    let [first, copy] = CHECKPOINT_FILES.map(|name| opened.disk.resolve(folder::STORE_DIR).join(name));
+    let older = fs::read(&copy).unwrap();
+    flush(&mut opened, true);
+    kill(opened);
+    fs::write(&copy, &older).unwrap();
+
+    let opened = open(&settings(dir.path(), "boot-2")).unwrap();
+    assert_eq!((opened.state.mvcc.cold_keys(), opened.audit.repaired.len()), (60, 0));
+    assert_eq!(fs::read(copy).unwrap(), fs::read(first).unwrap());
 }
 
 #[test]
@@ -195,7 +235,7 @@ fn another_members_directory_is_refused() {
 #[test]
 fn files_are_deleted_in_the_order_of_the_list() {
     let dir = tempfile::tempdir().unwrap();
-    fs::remove_file(kill(run(dir.path())).join("checkpoint")).unwrap();
+    remove_checkpoint(&kill(run(dir.path())));
     let opened = open(&settings(dir.path(), "boot-2")).unwrap();
     assert!(free_space::resize_ballast(&opened.disk, 1 << 20).unwrap());
     let free = || Some(free_space::free_spare(&opened.disk, SNAP_DIR).unwrap());
@@ -381,7 +421,7 @@ fn an_unreachable_database_is_not_taken_for_an_empty_one() {
 #[test]
 fn a_failed_search_for_databases_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let count = || salvage::DatabaseFiles::all(dir.path(), dir.path()).map(|databases| databases.len());
+    let count = || salvage::DatabaseFiles::all(dir.path()).map(|databases| databases.len());
     assert_eq!(count().unwrap(), 1);
 
     let member = dir.path().join("member");

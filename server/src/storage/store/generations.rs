@@ -4,12 +4,14 @@
 //! caller waits for the result with a timeout. A read normally needs no call: it reads sled's file on its own thread.
 //!
 //! After a hang or a failed write, the store is *lost*: every later call fails with the reason of the first failure. A
-//! hang does not mean that the files are damaged. A failed read does not mark the store as lost, because the records
-//! may still be found in a snapshot.
+//! hang does not mean that the files are damaged. A failed read does not mark the store as lost, because parity or a
+//! snapshot may still have the records.
 //!
-//! sled never calls fsync. A generation is durable only once it is sealed.
+//! sled never calls fsync. A generation is durable only once it is [sealed](super::sealed).
 
-use super::open_generations::{Generation, OpenGenerations};
+use super::checkpoint_files::{self, Stored};
+use super::open_generations::{Files, OpenGenerations};
+use super::sealed::{Checked, SEAL, Sealed};
 use super::sled::{LOG, Sled, wait_until_closed};
 use super::timeouts;
 use super::workers::Workers;
@@ -25,17 +27,15 @@ use mechi_core::snapshot;
 use mechi_core::store::Store;
 use mechi_core::store::entry::Entry;
 use mechi_core::types::Revision;
-use parking_lot::{MappedRwLockReadGuard, Mutex, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::ops::{Range, RangeInclusive};
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-
-const CHECKPOINT: &str = "checkpoint";
 
 /// The store in one folder, which the first write creates.
 #[derive(Debug)]
@@ -50,12 +50,12 @@ pub struct SledStore {
     /// The generations in which a read has met damage since the last [`SledStore::take_damaged`].
     damaged: Mutex<BTreeSet<u64>>,
     /// The checkpoint that was last read or written.
-    checkpoint: Mutex<Option<Vec<u8>>>,
+    checkpoint: Mutex<Option<Stored>>,
     /// Why the store is lost, if it is.
     lost: OnceLock<String>,
     /// Whether the store was lost because a call did not return.
     has_hung: AtomicBool,
-    /// Whether the files may be changed. If not, reads must bypass sled, which writes to its files when it opens them.
+    /// Whether the files may be changed.
     may_write: AtomicBool,
 }
 
@@ -86,8 +86,7 @@ impl SledStore {
         }
     }
 
-    /// Sets whether the files may be changed. A read-only store bypasses sled, and so can read only the intact blocks
-    /// of sealed generations.
+    /// Sets whether the files may be changed. A read-only store heals its generations only in memory.
     pub fn set_may_write(&self, may_write: bool) {
         self.may_write.store(may_write, Relaxed);
     }
@@ -111,19 +110,28 @@ impl SledStore {
         }
     }
 
-    /// Returns the path and the expected content of the checkpoint; `None` if no checkpoint was read or written yet.
-    pub fn checkpoint_file(&self) -> Option<(String, Vec<u8>)> {
-        Some((join(&self.dir, CHECKPOINT), self.checkpoint.lock().clone()?))
+    /// Returns the paths of the checkpoint's files and their expected content, once a checkpoint was read or written.
+    pub fn checkpoint_files(&self) -> Option<([String; 2], Vec<u8>)> {
+        Some((checkpoint_files::paths(&self.dir), self.checkpoint.lock().as_ref()?.bytes.clone()))
     }
 
-    /// Whether the file of a generation was deleted. sled does not notice that, since it keeps the file open.
-    pub fn is_deleted(&self, id: u64) -> bool {
-        self.file_of(id).try_exists().is_ok_and(|exists| !exists)
+    /// The file of the checkpoint that was damaged when the checkpoint was read.
+    pub fn damaged_checkpoint(&self) -> Option<String> {
+        self.checkpoint.lock().as_ref()?.damaged.clone()
     }
 
-    /// The file with a generation's frames.
-    pub fn file_of(&self, id: u64) -> PathBuf {
-        self.folder(id).join(LOG)
+    /// The files of a generation: its log and its seal.
+    pub fn files_of(&self, id: u64) -> [PathBuf; 2] {
+        [LOG, SEAL].map(|name| self.folder(id).join(name))
+    }
+
+    /// Compares the part with this `number` of a sealed generation with its seal, as both are on the disk.
+    ///
+    /// # Errors
+    ///
+    /// A file is damaged or cannot be read.
+    pub fn check_sealed(&self, id: u64, number: usize) -> io::Result<Checked> {
+        Sealed::check(&self.disk, &self.dir_of(id), number)
     }
 
     /// Sets the size limit of sled's caches, and shrinks them towards their minimum size. Call it regularly.
@@ -184,8 +192,13 @@ impl SledStore {
         assert!(self.may_write.load(Relaxed), "a read-only database is never changed");
     }
 
+    /// A generation's folder, relative to the disk.
+    fn dir_of(&self, id: u64) -> String {
+        join(&self.dir, &generation_name(id))
+    }
+
     fn folder(&self, id: u64) -> PathBuf {
-        self.disk.resolve(&join(&self.dir, &generation_name(id)))
+        self.disk.resolve(&self.dir_of(id))
     }
 
     /// Runs `call` on a worker thread, and waits for its result. A timeout marks the store as lost.
@@ -213,49 +226,43 @@ impl SledStore {
         Err(CallError::Lost(self.lose(format!("sled took over {} s", timeout.as_secs()))))
     }
 
-    /// Runs `call` on a generation, which is opened first if need be.
+    /// Runs `call` on a generation that is not sealed.
     fn run_on<T: Send + 'static>(
         &self,
         id: u64,
+        timeout: Duration,
         call: impl FnOnce(&Sled) -> io::Result<T> + Send + 'static,
     ) -> Result<T, CallError> {
+        let sled = self.generations.get_or_insert(id).sled();
+        self.run(timeout, move || call(&sled.ok_or_else(|| io::Error::other("it is sealed"))?))
+    }
+
+    /// The files of a generation, which are opened if need be.
+    fn files(&self, id: u64) -> Result<Files, Fatal> {
         let generation = self.generations.get_or_insert(id);
-        let sled = self.opened(id, &generation).map_err(CallError::Lost)?;
-        let shared = sled.clone();
-        self.run(STORE_TIMEOUT, move || call(&shared))
-    }
-
-    /// Opens a generation if need be. It is not sealed or closed while the result exists.
-    fn opened<'a>(&self, id: u64, generation: &'a Generation) -> Result<MappedRwLockReadGuard<'a, Sled>, Fatal> {
-        let mut guard = generation.sled.read();
-        if guard.is_none() {
-            drop(guard);
-            let open = if self.may_write.load(Relaxed) { Sled::open } else { Sled::open_by_offsets };
-            guard = self.ensure_open(id, generation.sled.write(), open)?;
+        if let Some(files) = generation.files() {
+            return Ok(files);
         }
-        Ok(RwLockReadGuard::map(guard, |sled| sled.as_ref().expect("the generation was opened above")))
-    }
 
-    /// Opens a generation with `open`, unless another thread has opened it first.
-    fn ensure_open<'a>(
-        &self,
-        id: u64,
-        mut sled: RwLockWriteGuard<'a, Option<Sled>>,
-        open: fn(&Path) -> io::Result<Sled>,
-    ) -> Result<RwLockReadGuard<'a, Option<Sled>>, Fatal> {
-        if sled.is_none() {
-            let folder = self.folder(id);
-            let opened = self.run(STORE_OPEN_TIMEOUT, move || open(&folder));
-            *sled = Some(opened.map_err(|error| self.fail("open", id, error))?);
+        let _opening = generation.is_beyond_healing.lock();
+        if generation.files().is_none() {
+            let sealed = Sealed::open(&self.disk, &self.dir_of(id));
+            let sealed = sealed.map_err(|error| self.fail("open", id, CallError::Failed(error)))?;
+            generation.set_files(Files::Sealed(Arc::new(sealed)));
         }
-        Ok(RwLockWriteGuard::downgrade(sled))
+        Ok(generation.files().expect("they were set above"))
     }
 
     fn create_generation(&self, id: u64) -> Result<(), Fatal> {
-        disk::ensure_dir(&self.disk, &self.dir).map_err(|error| self.fail("create", id, CallError::Failed(error)))?;
+        // An earlier generation with this number leaves its seal behind if 0.4.0 removes it.
+        let prepared = disk::ensure_dir(&self.disk, &self.dir)
+            .and_then(|()| disk::remove(&self.disk, &join(&self.dir_of(id), SEAL)));
+        let folder = self.folder(id);
+        let created = self.run(STORE_OPEN_TIMEOUT, move || prepared.and_then(|()| Sled::create(&folder)));
 
-        let generation = self.generations.get_or_insert(id);
-        self.ensure_open(id, generation.sled.write(), Sled::create).map(drop)
+        let sled = created.map_err(|error| self.fail("create", id, error))?;
+        self.generations.get_or_insert(id).set_files(Files::Growing(sled));
+        Ok(())
     }
 
     fn close_generation(&self, id: u64) -> Result<(), Fatal> {
@@ -294,7 +301,7 @@ impl Store for SledStore {
             failpoint!("engine_write");
             sled.append(first, blocks)
         };
-        self.run_on(id, append).map_err(|error| self.fail("write", id, error))?;
+        self.run_on(id, STORE_TIMEOUT, append).map_err(|error| self.fail("write", id, error))?;
         failpoint!("engine_after_commit", |why| Err(self.lose(why)));
 
         self.generations.count_cached(id, bytes, &self.workers);
@@ -306,16 +313,16 @@ impl Store for SledStore {
         failpoint!("engine_read");
         self.reads.fetch_add(1, Relaxed);
 
-        let generation = self.generations.get_or_insert(id);
-        let sled = self.opened(id, &generation)?;
-        let is_found = guarded(|| sled.read_by_offsets(blocks.clone(), bytes)).unwrap_or(false);
-        drop(sled);
-        if is_found || !self.may_write.load(Relaxed) {
-            return Ok(is_found);
+        let sled = match self.files(id)? {
+            Files::Sealed(sealed) => return Ok(sealed.read(blocks, bytes)),
+            Files::Growing(sled) => sled,
+        };
+        if guarded(|| sled.read_by_offsets(blocks.clone(), bytes)).unwrap_or(false) {
+            return Ok(true);
         }
 
         // The blocks are damaged, or are still in sled's buffer.
-        *bytes = match self.run_on(id, move |sled| sled.read(blocks)) {
+        *bytes = match self.run(STORE_TIMEOUT, move || sled.read(blocks)) {
             Ok(found) => found,
             Err(CallError::Failed(_)) => return Ok(false),
             Err(CallError::Lost(fatal)) => return Err(fatal),
@@ -325,45 +332,72 @@ impl Store for SledStore {
     }
 
     fn read_ahead(&self, id: u64, blocks: Range<u32>) {
-        // The hint does not call sled, and so needs no worker. It is skipped while the generation is opened or sealed.
-        if let Some(sled) = self.generations.get_or_insert(id).sled.try_read().as_deref().and_then(Option::as_ref) {
-            sled.read_ahead(blocks);
+        match self.generations.get_or_insert(id).files() {
+            Some(Files::Sealed(sealed)) => sealed.read_ahead(blocks),
+            Some(Files::Growing(sled)) => sled.read_ahead(blocks),
+            None => {}
         }
     }
 
     fn flush(&self, id: u64) -> Result<(), Fatal> {
-        self.run_on(id, Sled::flush).map_err(|error| self.fail("write", id, error))
+        if self.generations.get_or_insert(id).sled().is_none() {
+            return self.check();
+        }
+        self.run_on(id, STORE_TIMEOUT, Sled::flush).map_err(|error| self.fail("write", id, error))
     }
 
     fn seal(&self, id: u64) -> Result<(), Fatal> {
         self.assert_writable();
-        self.flush(id)?;
-
-        let generation = self.generations.get_or_insert(id);
-        let folder = self.folder(id);
-        let disk = self.disk.clone();
-        let mut sled = generation.sled.write();
-        let written = sled.take();
-
-        // Close and reopen the generation, because sled saves its page table only when it opens a database. Without
-        // that table, the next start would have to read all values.
-        let reopen = move || {
-            drop(written);
+        let (disk, dir) = (self.disk.clone(), self.dir_of(id));
+        let seal = move |sled: &Sled| {
             failpoint!("store_before_seal");
-            let opened = Sled::open(&folder)?;
+            let blocks = sled.close()?;
             failpoint!("ckpt_after_flush_before_fsync");
-            sync_generation(&disk, &folder)?;
-            Ok(opened)
+            Sealed::create(&disk, &dir, blocks)
         };
-        let sealed = self.run(STORE_OPEN_TIMEOUT, reopen).map_err(|error| self.fail("seal", id, error))?;
 
-        *sled = Some(sealed);
-        generation.reset_cached_bytes();
+        let sealed = self.run_on(id, STORE_OPEN_TIMEOUT, seal).map_err(|error| self.fail("seal", id, error))?;
+        self.generations.get_or_insert(id).set_files(Files::Sealed(Arc::new(sealed)));
         Ok(())
+    }
+
+    fn heal(&self, id: u64, block_count: u32) -> bool {
+        let generation = self.generations.get_or_insert(id);
+        let mut is_beyond_healing = generation.is_beyond_healing.lock();
+        if *is_beyond_healing || generation.sled().is_some() {
+            return false;
+        }
+
+        // The path may lead to another file by now, or to none. The file that is open then stays in use.
+        let Ok(mut sealed) = Sealed::open(&self.disk, &self.dir_of(id)) else { return false };
+        let is_whole = sealed.heal(block_count);
+        let is_better = is_whole || sealed.has_patches();
+        let stored = if is_whole && self.may_write.load(Relaxed) { sealed.store_healed() } else { Ok(()) };
+        if let Err(error) = &stored {
+            tracing::warn!(folder = %self.folder(id).display(), %error, "a generation cannot be healed in place");
+        }
+        if is_better {
+            generation.set_files(Files::Sealed(Arc::new(sealed)));
+        }
+
+        let is_healed = is_whole && stored.is_ok();
+        *is_beyond_healing = !is_healed;
+        is_healed
+    }
+
+    fn note_damage(&self, id: u64) {
+        self.damaged.lock().insert(id);
     }
 
     fn retain(&self, kept: &[u64]) -> Result<(), Fatal> {
         self.assert_writable();
+        // After a crash, the copy of the checkpoint may be the older one, which lists other generations.
+        if let Some(stored) = self.checkpoint.lock().as_mut().filter(|stored| !stored.is_in_both) {
+            checkpoint_files::write(&self.disk, &self.dir, &stored.bytes)
+                .map_err(|error| self.lose(error.to_string()))?;
+            stored.is_in_both = true;
+        }
+
         let mut known = self.list()?;
         known.extend(self.generations.ids());
 
@@ -375,14 +409,9 @@ impl Store for SledStore {
     }
 
     fn checkpoint(&self) -> Result<Option<Vec<u8>>, Fatal> {
-        match disk::read(&self.disk, &join(&self.dir, CHECKPOINT)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(self.lose(error.to_string())),
-            Ok(bytes) => {
-                *self.checkpoint.lock() = Some(bytes.clone());
-                Ok(Some(bytes))
-            }
-        }
+        let stored = checkpoint_files::read(&self.disk, &self.dir).map_err(|error| self.lose(error.to_string()))?;
+        self.checkpoint.lock().clone_from(&stored);
+        Ok(stored.map(|stored| stored.bytes))
     }
 
     fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal> {
@@ -390,30 +419,14 @@ impl Store for SledStore {
         self.check()?;
 
         failpoint!("store_before_checkpoint");
-        let written = disk::ensure_dir(&self.disk, &self.dir)
-            .and_then(|()| disk::write_atomic(&self.disk, &join(&self.dir, CHECKPOINT), bytes));
+        let written = checkpoint_files::write(&self.disk, &self.dir, bytes);
         failpoint!("store_after_checkpoint");
 
-        *self.checkpoint.lock() = Some(bytes.to_vec());
+        *self.checkpoint.lock() = Some(Stored { bytes: bytes.to_vec(), is_in_both: true, damaged: None });
         written.map_err(|error| self.lose(error.to_string()))
     }
 
-    fn salvage(&self, id: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-        self.damaged.lock().insert(id);
+    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
         snapshot::salvage(&self.disk, &self.snapshots, revisions)
     }
-}
-
-/// Makes a generation durable: its files, their names, and the name of its `folder`.
-fn sync_generation(disk: &RealDisk, folder: &Path) -> io::Result<()> {
-    let names = RealDisk::new(folder).list("")?;
-    for name in names.iter().filter(|name| Folder::Generation.owns(name)) {
-        disk.sync_path(&folder.join(name))?;
-    }
-
-    let folder_and_parent = folder.ancestors().take(2);
-    for path in folder_and_parent {
-        disk.sync_path(path)?;
-    }
-    Ok(())
 }

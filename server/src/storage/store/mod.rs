@@ -2,12 +2,16 @@
 
 mod timeouts;
 mod sled;
+mod sealed;
+pub(super) mod checkpoint_files;
 mod workers;
 mod open_generations;
 mod generations;
 
 pub(crate) use self::sled::LOG;
 pub use generations::SledStore;
+pub use sealed::Checked;
+pub(super) use sealed::{Patches, Sealed};
 
 use crate::limits::KEPT_FRAME_BUFFER_BYTES_MAX;
 use mechi_core::outcome::Fatal;

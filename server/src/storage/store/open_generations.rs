@@ -3,6 +3,7 @@
 //! sled does not keep its cache within the configured capacity. So this module counts the bytes that are read from or
 //! written to each generation, and empties the fullest cache whenever the total exceeds the bound.
 
+use super::sealed::Sealed;
 use super::sled::Sled;
 use super::workers::Workers;
 use crate::fatal::guarded;
@@ -28,19 +29,45 @@ pub(super) struct OpenGenerations {
 
 #[derive(Debug, Default)]
 pub(super) struct Generation {
-    /// The generation's sled database; `None` until its first use. Each call to sled holds the read lock, and sealing
-    /// takes the write lock, so sealing waits for running calls.
-    pub(super) sled: RwLock<Option<Sled>>,
+    /// `None` until its first use. The lock is held only to clone or replace the value.
+    files: RwLock<Option<Files>>,
+    /// Held while a sealed generation is opened or healed. It says whether an attempt to heal it has failed.
+    pub(super) is_beyond_healing: Mutex<bool>,
     /// Bytes that were read or written since its cache was emptied.
     cached_bytes: AtomicU64,
 }
 
+/// How a generation is read.
+#[derive(Clone, Debug)]
+pub(super) enum Files {
+    Growing(Sled),
+    Sealed(Arc<Sealed>),
+}
+
 impl Generation {
+    pub(super) fn files(&self) -> Option<Files> {
+        self.files.read().clone()
+    }
+
+    pub(super) fn set_files(&self, files: Files) {
+        let replaced = self.files.write().replace(files);
+        drop(replaced);
+        self.reset_cached_bytes();
+    }
+
+    /// Its sled database, unless it is sealed.
+    pub(super) fn sled(&self) -> Option<Sled> {
+        match self.files()? {
+            Files::Growing(sled) => Some(sled),
+            Files::Sealed(_) => None,
+        }
+    }
+
     fn cached_bytes(&self) -> u64 {
         self.cached_bytes.load(Relaxed)
     }
 
-    pub(super) fn reset_cached_bytes(&self) {
+    fn reset_cached_bytes(&self) {
         self.cached_bytes.store(0, Relaxed);
     }
 }
@@ -63,10 +90,9 @@ impl OpenGenerations {
         self.by_id.lock().entry(id).or_default().clone()
     }
 
-    /// Forgets a generation, waits for the calls on it, and returns its database if that was opened.
+    /// Forgets a generation, and returns its sled database unless it is sealed.
     pub(super) fn remove(&self, id: u64) -> Option<Sled> {
-        let generation = self.by_id.lock().remove(&id)?;
-        generation.sled.write().take()
+        self.by_id.lock().remove(&id)?.sled()
     }
 
     /// Closes all generations on a worker thread, because closing may hang.
@@ -120,8 +146,7 @@ impl OpenGenerations {
         }
 
         fullest.reset_cached_bytes();
-        // Skip a generation that is locked for sealing. Sealing reopens it with an empty cache anyway.
-        if let Some(sled) = fullest.sled.try_read().and_then(|sled| sled.clone()) {
+        if let Some(sled) = fullest.sled() {
             // An error can be ignored here, because the next read or write will fail too.
             workers.spawn(move || drop(guarded(move || sled.empty_cache())));
         }

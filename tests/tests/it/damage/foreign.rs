@@ -8,6 +8,7 @@ async fn foreign_files_outlast_snapshots_merges_restarts_and_a_rebuild() {
     let single = Single::filled().await;
     let server = &single.server;
     let litter = Litter::scatter(&[server.data_dir(), single.wal_dir()], "1");
+    let is_checkpoint = |path: &&PathBuf| path.ends_with("checkpoint") || path.ends_with("checkpoint-copy");
 
     put_large(server, 0..7).await;
     let revision = server.client().await.put("key", "value").await.expect("puts");
@@ -17,7 +18,10 @@ async fn foreign_files_outlast_snapshots_merges_restarts_and_a_rebuild() {
     server.restart();
     server.must_stop();
     single.dump().ok();
-    Harm::Flip.apply(&server.data_dir().join("member/store-v3/checkpoint"));
+    named(&server.data_dir().join("member/store-v3"), "")
+        .iter()
+        .filter(is_checkpoint)
+        .for_each(|path| Harm::Flip.apply(path));
     server.spawn().expect("starts");
 
     assert!(server.log_with("opened the data directory").contains("rebuilt"));

@@ -82,6 +82,51 @@ fn a_deleted_generation_and_a_damaged_checkpoint_are_repaired_without_a_rebuild(
     });
 }
 
+/// There is no snapshot, so only the parity has the values.
+#[test]
+fn a_lone_member_heals_eight_bad_sectors_while_it_runs_or_starts_and_keeps_its_database() {
+    use std::os::unix::fs::FileExt;
+    at_once([(true, "db"), (false, "db"), (true, "seal")], async |(is_running, name): (bool, &str)| {
+        let server = Server::mechi(&["--scrub-period=0s"]).started();
+        mechi_harness::fill::fill(&server.endpoint(), 1, 1_000, 8 << 10, |n| format!("key/{n}")).await;
+        let before = all(&server).await;
+        server.must_stop();
+        let path = named(&server.data_dir().join(STORE_DIR), "00000001")[0].join(name);
+        let (intact, file) =
+            (fs::read(&path).expect("reads"), fs::File::options().write(true).open(&path).expect("opens"));
+        let sectors = (1..=8).map(|number| intact.len() as u64 / 4_096 * number / 9);
+        let harm =
+            || sectors.clone().for_each(|sector| file.write_all_at(&[7; 4_096], sector * 4_096).expect("writes"));
+
+        if is_running {
+            server.spawn().expect("starts again");
+            harm();
+        } else {
+            harm();
+            command::mechi(&format!("dump --data-dir {}", server.data_dir().display())).fails_with("00000001/db");
+            server.spawn().expect("starts again");
+            assert!(all(&server).await == before, "the data differs");
+        }
+        repaired(&server, "store", &server.data_dir().join(STORE_DIR)).await;
+        until("the file is as it was", async || fs::read(&path).is_ok_and(|found| found == intact)).await;
+        assert!(all(&server).await == before, "the data differs");
+        assert!(!server.log().contains("is rebuilt") && !server.log().contains("is lost"));
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_generation_without_a_seal_gets_one_and_does_not_count_as_damaged() {
+    let server = Server::mechi(&[]).started();
+    put_large(&server, 0..3).await;
+    server.must_stop();
+    let seal = named(&server.data_dir().join(STORE_DIR), "00000001")[0].join("seal");
+    let wanted = fs::read(&seal).expect("reads");
+    fs::remove_file(&seal).expect("removes");
+    server.spawn().expect("starts again");
+    until("the seal is back", async || fs::read(&seal).is_ok_and(|found| found == wanted)).await;
+    assert_eq!(metric(&server, "mechi_damaged_files_total"), 0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_still_counted_after_the_restart_that_rebuilds_the_database() {
     use std::os::unix::fs::FileExt;
@@ -93,7 +138,8 @@ async fn damage_is_still_counted_after_the_restart_that_rebuilds_the_database() 
     assert!(server.client().await.get("none").await.is_ok());
     let file = named(&server.data_dir().join(STORE_DIR), "00000001")[0].join("db");
     let file = fs::File::options().write(true).open(file).expect("opens");
-    file.write_all_at(&[0; 1 << 16], file.metadata().expect("exists").len() / 2).expect("writes");
+    // More than the parity restores.
+    file.write_all_at(&vec![0; 1 << 18], file.metadata().expect("exists").len() / 2).expect("writes");
     server.log_with("the sled database is lost");
     let serves_again = |(_, since): (&str, &str)| since.contains("ready to serve client requests");
     until("it serves again", async || server.log().rsplit_once("the sled database is lost").is_some_and(serves_again))

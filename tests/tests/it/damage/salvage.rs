@@ -128,6 +128,8 @@ async fn an_export_names_a_record_without_an_intact_copy_and_saves_the_rest_only
     let stopped = Stopped::new(false).await;
     stopped.flip(10, "");
     let (data, line) = (stopped.server.data_dir(), r#"missing: revision 12, the value of "key/10""#);
+    assert_eq!(stopped.export(&data, "").1.len() as u64, KEYS, "the database's parity has the record");
+    stopped.files().iter().filter(|path| name(path) == "seal").for_each(|path| Harm::Delete.apply(&data.join(path)));
     stopped.export(&data, "").0.fails_with(line);
     let (ran, keys) = stopped.export(&data, "--allow-loss");
     assert_eq!(ran.said.lines().filter(|it| it.starts_with("missing")).collect::<Vec<_>>(), [line]);

@@ -1,6 +1,7 @@
 //! The inputs and the working space of a *salvage*, which recovers a state from a member's damaged files.
 
 use crate::disk::File;
+use std::collections::BTreeMap;
 use std::io;
 
 /// A database that may be damaged anywhere. Its methods leave out what cannot be read.
@@ -14,7 +15,10 @@ pub trait Remains {
     /// Opens the storage engine's file for a generation. It contains the blocks in any order, mixed with engine data.
     fn open(&self, generation: u64) -> io::Result<impl File>;
 
-    /// Reads the blocks of a generation through the engine, and concatenates them.
+    /// The right content of the damaged parts of that file, by their offsets, as far as its parity can restore them.
+    fn patches(&self, generation: u64) -> BTreeMap<u64, Vec<u8>>;
+
+    /// Reads the blocks of a generation from where the engine has put them, and concatenates them.
     fn blocks(&self, generation: u64) -> Vec<u8>;
 }
 

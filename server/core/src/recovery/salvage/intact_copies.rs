@@ -373,12 +373,17 @@ pub(super) fn carve_chunk(disk: &impl Disk, dir: &str, name: &str) -> CarvedChun
     carve::decode_all(name, &read_chunk(disk, dir, name))
 }
 
-/// The readable bytes of a generation's file; none if the file is lost.
+/// The bytes of a generation's file that are readable, or that its parity restores; none if the file is lost.
 fn read_generation(database: &impl Remains, id: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Ok(file) = database.open(id) {
         // Ignore a read error: the bytes that were read before it are still useful.
         let _ = sectors::read_into(&file, &mut bytes);
+    }
+    for (offset, patch) in database.patches(id) {
+        let place = offset as usize..offset as usize + patch.len();
+        bytes.resize(bytes.len().max(place.end), 0);
+        bytes[place].copy_from_slice(&patch);
     }
     bytes
 }

@@ -27,6 +27,15 @@ pub(super) struct Extent {
     pub(super) bytes: u32,
     /// The message's page. sled may have reused the position for a message of another page.
     pub(super) page: u32,
+    /// The block within the message.
+    pub(super) block: Block,
+}
+
+/// The position of a block in the log. Its length is 0 if the position is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::storage::store) struct Block {
+    pub(in crate::storage::store) offset: u64,
+    pub(in crate::storage::store) bytes: u32,
 }
 
 /// A message whose CRC is right.
@@ -98,6 +107,6 @@ fn decode_leaf_header(rest: &mut &[u8]) -> Option<IVec> {
 }
 
 /// Decodes one value in sled's format, and advances `rest`.
-pub(super) fn decode<T: Serialize>(rest: &mut &[u8]) -> Option<T> {
+fn decode<T: Serialize>(rest: &mut &[u8]) -> Option<T> {
     T::deserialize(rest).ok()
 }

@@ -5,23 +5,27 @@
 //! other block along with it. The constants below mirror the internals of this version of sled. They affect only speed
 //! and memory use, not correctness.
 //!
-//! A generation takes appends through sled, and never changes once it is sealed. It is read by offsets ([`extents`]).
+//! sled opens a generation only once, to create it. It is read by offsets ([`extents`]), and closed for good when it is
+//! sealed.
 
 mod message;
 mod log_scan;
 mod extents;
 
+pub(super) use message::Block;
+
 use super::timeouts;
+use crate::fatal::guarded;
 use extents::Extents;
+use log_scan::{LogScan, ReadLog};
 use mechi_bulk::give_way;
-use mechi_core::disk::own_files;
+use message::Extent;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
@@ -50,14 +54,11 @@ const CACHE_BYTES: u64 = 256;
 /// The name of sled's log file, which stays locked while any of sled's threads uses it.
 pub(crate) const LOG: &str = "db";
 
-/// When sled opens a database, it may overwrite this many bytes at the end of the log: two of its segments.
-const TAIL_BYTES: u64 = 1 << 20;
-
 /// How long sled's threads may take to close the log, and the time between two checks.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL: Duration = Duration::from_millis(1);
 
-/// An open generation; clones share it. Every call may panic or hang.
+/// A growing generation; clones share it. Every call may panic or hang.
 #[derive(Clone, Debug)]
 pub(super) struct Sled {
     shared: Arc<Shared>,
@@ -68,16 +69,11 @@ struct Shared {
     folder: PathBuf,
     /// The places of the blocks that are flushed.
     extents: Extents,
-    /// The sled database, if it is open. An open database takes megabytes of memory, so a sealed generation opens it
-    /// only after a read by offset has failed.
+    /// The sled database, until it is closed.
     db: Mutex<Option<sled::Db>>,
 }
 
 impl Sled {
-    fn new(folder: &Path, extents: Extents, db: Option<sled::Db>) -> Self {
-        Self { shared: Arc::new(Shared { folder: folder.into(), extents, db: Mutex::new(db) }) }
-    }
-
     /// Creates a database in a folder that has none.
     pub(super) fn create(folder: &Path) -> io::Result<Self> {
         match fs::create_dir(folder) {
@@ -86,36 +82,25 @@ impl Sled {
             created => created?,
         }
 
-        let db = open_database(folder)?;
+        // sled's own flushing would take a thread for each database, and ignores I/O errors.
+        let db = sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?;
         add_leaves(&db, 0..EMPTY_LEAVES + LEAVES_AHEAD)?;
-        let extents = Extents::of_growing(File::open(folder.join(LOG))?, leaf_of);
-        Ok(Self::new(folder, extents, Some(db)))
+        let extents = Extents::new(File::open(folder.join(LOG))?, leaf_of);
+        Ok(Self { shared: Arc::new(Shared { folder: folder.into(), extents, db: Mutex::new(Some(db)) }) })
     }
 
-    /// Opens an existing database for reading.
-    pub(super) fn open(folder: &Path) -> io::Result<Self> {
-        // Open and close the database once, so that sled checks its page table and brings it up to date.
-        drop(recover_database(folder)?);
-        wait_until_closed(folder)?;
-        Self::open_by_offsets(folder)
+    /// Closes the database for good, and returns the places of its blocks. They can still be read by their offsets.
+    pub(super) fn close(&self) -> io::Result<Vec<Block>> {
+        self.flush()?;
+        drop(self.shared.db.lock().take());
+        wait_until_closed(&self.shared.folder)?;
+
+        self.shared.extents.follow_log()?;
+        Ok(blocks_of(&self.shared.extents.all()))
     }
 
-    /// Opens a sealed generation without sled, and so without any write.
-    pub(super) fn open_by_offsets(folder: &Path) -> io::Result<Self> {
-        let log = File::open(folder.join(LOG))?;
-        Ok(Self::new(folder, Extents::of_sealed(folder, log, leaf_of), None))
-    }
-
-    /// Returns the database, and opens it first if it is closed.
     fn db(&self) -> io::Result<sled::Db> {
-        let mut slot = self.shared.db.lock();
-        if let Some(db) = &*slot {
-            return Ok(db.clone());
-        }
-
-        let db = recover_database(&self.shared.folder)?;
-        *slot = Some(db.clone());
-        Ok(db)
+        self.db_if_open().ok_or_else(|| io::Error::other("the generation is closed"))
     }
 
     fn db_if_open(&self) -> Option<sled::Db> {
@@ -182,44 +167,18 @@ impl Sled {
     }
 }
 
-fn open_database(folder: &Path) -> io::Result<sled::Db> {
-    // sled's own flushing would take a thread for each database, and ignores I/O errors.
-    Ok(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?)
+/// Finds the intact blocks in a whole log. Damage also hides the blocks after it in the same one of sled's segments.
+pub(super) fn scan_blocks(log_bytes: u64, read: ReadLog<'_>) -> io::Result<Vec<Block>> {
+    let found = guarded(|| LogScan::new(leaf_of).advance(log_bytes, read));
+    let found = found.unwrap_or_else(|_| Err(io::Error::other("the log is not sled's")))?;
+
+    let mut leaves = Vec::new();
+    extents::place(&mut leaves, found);
+    Ok(blocks_of(&leaves))
 }
 
-/// Opens an existing database. If sled fails to open it, the end of its log is restored to what it was.
-fn recover_database(folder: &Path) -> io::Result<sled::Db> {
-    remove_unfinished_page_tables(folder)?;
-    // This also fails if the log is missing, which keeps sled from creating an empty database in its place.
-    wait_until_closed(folder)?;
-
-    // If sled finds damage in its last segment, it overwrites everything after the damage, and then fails. A salvage
-    // needs the overwritten records, so keep a copy of the log's end.
-    let log = File::options().read(true).write(true).open(folder.join(LOG))?;
-    let length = log.metadata()?.len();
-    let tail_offset = length.saturating_sub(TAIL_BYTES);
-    let mut tail = vec![0; (length - tail_offset) as usize];
-    log.read_exact_at(&mut tail, tail_offset)?;
-
-    let opened = open_database(folder);
-    if opened.is_err() {
-        log.write_all_at(&tail, tail_offset)?;
-        log.sync_data()?;
-    }
-    opened
-}
-
-/// Removes the partial page tables that remain if the process is killed while sled opens a database. sled would try to
-/// load such a file, and report it as damaged.
-fn remove_unfinished_page_tables(folder: &Path) -> io::Result<()> {
-    for file in fs::read_dir(folder)? {
-        let path = file?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if own_files::is_page_table(name) && name.ends_with(".generating") {
-            fs::remove_file(path)?;
-        }
-    }
-    Ok(())
+fn blocks_of(leaves: &[Extent]) -> Vec<Block> {
+    leaves.iter().skip(EMPTY_LEAVES as usize).map(|extent| extent.block).collect()
 }
 
 /// Makes sled split off these `leaves`, by inserting their keys with empty values.
@@ -283,25 +242,9 @@ fn wait_until_unlocked(log: &File, time: Duration) -> Option<Result<(), Errno>> 
 mod tests {
     use super::*;
     use mechi_core::limits::BLOCK_BYTES_MAX;
+    use std::os::unix::fs::FileExt;
 
     const BLOCKS: u32 = 600;
-
-    #[test]
-    fn an_open_that_fails_on_damage_leaves_the_later_records_in_the_file() {
-        let home = tempfile::tempdir().unwrap();
-        let (folder, log) = (home.path().join("1"), home.path().join("1").join(LOG));
-        let sled = Sled::create(&folder).unwrap();
-        sled.append(0, vec![vec![0xa1; 999], vec![0xa2; 999]]).and_then(|()| sled.flush()).unwrap();
-        drop(sled);
-        drop(Sled::open(&folder).unwrap());
-        wait_until_closed(&folder).unwrap();
-        let mut bytes = fs::read(&log).unwrap();
-        let at = bytes.windows(99).position(|window| window == [0xa1; 99]).unwrap();
-        bytes[at] = 0;
-        fs::write(&log, &bytes).unwrap();
-        assert!(Sled::open(&folder).is_err());
-        assert!(fs::read(&log).unwrap() == bytes, "the open has changed the file");
-    }
 
     fn filled(folder: &Path) -> Sled {
         let sled = Sled::create(folder).unwrap();
@@ -325,8 +268,19 @@ mod tests {
         sled.read_by_offsets(block..block + 1, &mut bytes).then_some(bytes)
     }
 
+    /// Closes the database, and checks that a scan of its whole log finds each block where the growing one had it.
+    fn close_and_scan(sled: &Sled, folder: &Path) {
+        let blocks = sled.close().unwrap();
+        let log = fs::read(folder.join(LOG)).unwrap();
+        let file = File::open(folder.join(LOG)).unwrap();
+        assert!(scan_blocks(log.len() as u64, &|buffer, at| file.read_exact_at(buffer, at)).unwrap() == blocks);
+        for (number, Block { offset, bytes }) in (0..).zip(blocks) {
+            assert!(by_offset(sled, number).unwrap() == log[offset as usize..][..bytes as usize], "block {number}");
+        }
+    }
+
     #[test]
-    fn full_blocks_are_read_without_sled_before_and_after_the_seal() {
+    fn full_blocks_are_read_without_sled_before_and_after_the_close() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("1");
         let check = |sled: &Sled| {
@@ -335,10 +289,10 @@ mod tests {
             }
             assert_eq!(by_offset(sled, BLOCKS), None);
         };
-        check(&filled(&folder));
-        let sealed = Sled::open(&folder).unwrap();
-        check(&sealed);
-        assert!(sealed.db_if_open().is_none());
+        let sled = filled(&folder);
+        check(&sled);
+        close_and_scan(&sled, &folder);
+        check(&sled);
     }
 
     #[test]
@@ -354,8 +308,8 @@ mod tests {
             sled.append(first, (first..first + 100).map(content).collect()).and_then(|()| sled.flush()).unwrap();
             check(&sled, first + 100);
         }
-        drop(sled);
-        check(&Sled::open(&folder).unwrap(), 3_000);
+        close_and_scan(&sled, &folder);
+        check(&sled, 3_000);
     }
 
     #[test]
@@ -370,19 +324,17 @@ mod tests {
     fn a_flipped_bit_in_a_message_never_gives_a_wrong_block() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("1");
-        drop(filled(&folder));
-        let sealed = Sled::open(&folder).unwrap();
+        let sled = filled(&folder);
         let bytes = fs::read(folder.join(LOG)).unwrap();
         let log = File::options().write(true).open(folder.join(LOG)).unwrap();
-        let extents = &sealed.shared.extents;
         // Not a search for the value: if sled has moved the leaf, the log also has an obsolete copy.
-        let message_at = extents.offset(EMPTY_LEAVES + 70);
+        let message_at = sled.shared.extents.all()[EMPTY_LEAVES as usize + 70].offset as usize;
         for (at, bit) in (message_at..message_at + 64).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             log.write_all_at(&[bytes[at] ^ 1 << bit], at as u64).unwrap();
-            assert!(by_offset(&sealed, 70).is_none(), "byte {at}, bit {bit}");
+            assert!(by_offset(&sled, 70).is_none(), "byte {at}, bit {bit}");
             log.write_all_at(&[bytes[at]], at as u64).unwrap();
         }
-        assert!(by_offset(&sealed, 70).is_some());
+        assert!(by_offset(&sled, 70).is_some());
     }
 
     #[test]
@@ -394,16 +346,5 @@ mod tests {
         File::options().write(true).open(folder.join(LOG)).unwrap().set_len(0).unwrap();
         let cached = |block: &u32| crate::fatal::guarded(|| sled.read(*block..*block + 1).is_ok()).unwrap_or(false);
         assert_eq!((0..BLOCKS).filter(cached).count(), 0);
-    }
-
-    #[test]
-    fn a_database_opens_after_a_kill_during_its_open_but_not_without_its_log() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("1");
-        drop(filled(&folder));
-        fs::write(folder.join("snap.7FFFFFFFFFFFFFFF.generating"), "").unwrap();
-        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().len(), BLOCK_BYTES_MAX);
-        fs::remove_file(folder.join(LOG)).unwrap();
-        assert!(Sled::open(&folder).is_err());
     }
 }
