@@ -5,6 +5,7 @@ use crate::lease::Remaining;
 use crate::outcome::Error;
 use crate::types::entry::Entry;
 use crate::types::{Index, LeaseId, MemberId, Term};
+use crate::wal::Wanted;
 use crate::wal::record::Record;
 use bytes::Bytes;
 
@@ -95,6 +96,13 @@ pub enum Effect {
     },
     /// This member has begun to track and expire leases, as the leader of this term.
     LessorActive(Term),
+    /// Read entries from the WAL, and answer with [`crate::input::Input::LogRead`].
+    ReadLog {
+        /// The lagging member that needs them.
+        to: MemberId,
+        /// The entries.
+        wanted: Wanted,
+    },
     /// Make a snapshot, and answer with [`crate::input::Input::SnapshotMade`]. A lagging member needs a snapshot, and
     /// the newest existing one is too old to catch it up.
     BuildSnapshot,

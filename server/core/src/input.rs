@@ -2,6 +2,7 @@
 
 use crate::lease::LeaseEvent;
 use crate::membership::{AppliedChange, Roster, Step};
+use crate::types::entry::Entry;
 use crate::types::{Index, LeaseId, MemberId, Term};
 use bytes::Bytes;
 use mechi_proto::mechipb::Command;
@@ -136,6 +137,17 @@ pub enum Input {
         /// That entry's term.
         term: Term,
     },
+    /// The result of a [`crate::effect::Effect::ReadLog`]. Each such effect gets exactly one result.
+    LogRead {
+        /// The member that needs the entries.
+        to: MemberId,
+        /// The index of the first wanted entry.
+        first: Index,
+        /// The entries from there on; none if the WAL lacks that entry.
+        entries: Vec<Entry>,
+    },
+    /// The keeper has the WAL trimmed below this index.
+    Trimmed(Index),
     /// The keeper has measured the member's files and its disk.
     Room(Room),
     /// The result of a [`crate::effect::Effect::SendSnapshot`]. Each such effect gets exactly one result.

@@ -121,11 +121,17 @@ pub const RAFT_UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 /// Bytes of committed entries handed to apply at once.
 pub const COMMITTED_BYTES_PER_READY_MAX: u64 = 16 << 20;
 
-/// Bytes of applied entries kept in memory for followers that lag a little. Beyond this, the oldest are dropped.
-pub const LOG_MEMORY_BYTES_MAX: usize = 64 << 20;
+/// Bytes of applied entries that stay available for a member that lags or is away. Beyond this, it needs a snapshot.
+pub const LOG_WINDOW_BYTES_MAX: usize = 64 << 20;
 
-/// Entries that all members have received are kept only up to [`LOG_MEMORY_BYTES_MAX`] divided by this number.
+/// The part (1/n) of that window that stays in memory. Older entries are read from the WAL.
+pub const LOG_MEMORY_FRACTION: usize = 16;
+
+/// The part (1/n) of that window that stays in memory although all members have it.
 pub const LOG_REPLICATED_FRACTION: usize = 64;
+
+/// Messages with entries from the WAL that may be under way to one member. The next read waits for a response.
+pub const LOG_READS_INFLIGHT_MAX: usize = 8;
 
 /// The highest term, index, boot or batch number that is accepted from another member. A message with a higher number
 /// is dropped, and such a batch is refused. No real cluster reaches this number.
@@ -153,14 +159,6 @@ pub const DIGEST_EVERY: u64 = 1_024;
 /// Digests of each member that are kept for comparison; older ones are dropped. If the voters disagree on this many
 /// digests and no majority forms, they are considered split.
 pub const DIGESTS_KEPT_MAX: usize = 64;
-
-/// Bytes of applied entries kept in memory for a member that awaits or installs a snapshot. Beyond this, the oldest
-/// entries are dropped, and the member needs a newer snapshot.
-pub const LOG_MEMORY_PINNED_BYTES_MAX: usize = 256 << 20;
-
-/// For this many milliseconds after a member was last found waiting for a snapshot or was offered one, the leader keeps
-/// the entries that follow that snapshot.
-pub const SNAPSHOT_PIN_MS: u64 = 120_000;
 
 /// Milliseconds after which a leader repeats its request for a snapshot that a follower needs.
 pub const SNAPSHOT_REQUEST_RETRY_MS: u64 = 30_000;

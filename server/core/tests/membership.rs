@@ -179,6 +179,10 @@ impl Cluster {
                     "a client cannot retry: {why}"
                 );
             }
+            Effect::ReadLog { to, wanted } => {
+                let entries = vec![durable.entries[wanted.first as usize - 1].clone()];
+                core.feed(self.now, Input::LogRead { to, first: wanted.first, entries });
+            }
             Effect::BuildSnapshot => {
                 core.feed(self.now, Input::SnapshotMade { index: state.applied_index, term: state.applied_term })
             }

@@ -64,8 +64,13 @@ impl Hooks {
         tracing::info!(index, bytes = manifest.bytes(), trim, "saved snapshot");
 
         self.wal.snapshot(index, term);
-        self.wal.trim(trim);
+        self.trim(trim);
         self.driver.feed(Input::SnapshotMade { index, term });
+    }
+
+    fn trim(&self, index: Index) {
+        self.wal.trim(index);
+        self.driver.feed(Input::Trimmed(index));
     }
 }
 
@@ -112,6 +117,10 @@ impl Host for Hooks {
 
     fn wal_bytes_since(&self, index: Index) -> u64 {
         self.wal.bytes_since_snapshot(index)
+    }
+
+    fn log_needed_after(&self) -> Index {
+        self.driver.log_needed_after()
     }
 
     fn free_space(&self) -> FreeSpace {
@@ -170,7 +179,7 @@ impl Host for Hooks {
                 identity::mark_level(&self.disk, manifest.meta.feature_level);
             }
             Event::SnapshotMade { manifest, trim } => self.announce_snapshot(manifest, trim),
-            Event::Trim(index) => self.wal.trim(index),
+            Event::Trim(index) => self.trim(index),
             Event::DiskFull(error) => tracing::warn!(%error, "no snapshot: the disk is full"),
             Event::RepairFailed(error) => tracing::error!(%error, "damaged files cannot be repaired yet"),
             Event::Damaged(found) => damage::report(&self.metrics, found),

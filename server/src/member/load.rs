@@ -11,14 +11,13 @@ use crate::storage::recovery::{self, Opened, Settings, folder};
 use crate::storage::space;
 use anyhow::Result;
 use mechi_core::apply::state::State;
-use mechi_core::limits::{LOG_MEMORY_BYTES_MAX, WAL_RESERVE_SEGMENTS};
+use mechi_core::limits::{LOG_WINDOW_BYTES_MAX, WAL_RESERVE_SEGMENTS};
 use mechi_core::types::MemberId;
 use mechi_core::wal::WalOptions;
 use mechi_proto::etcdserverpb as pb;
 
-/// Log entries in memory may take up to the memory limit divided by this number. That applies both while the WAL is
-/// opened, and to the entries that are kept for lagging members.
-pub(super) const LOG_SHARE: u64 = 4;
+/// While the WAL is opened, its entries may take up to the memory limit divided by this number.
+const LOG_SHARE: u64 = 4;
 
 /// One WAL segment may take up to the memory limit divided by this number, because a segment is read into memory whole.
 const SEGMENT_SHARE: u64 = 8;
@@ -96,7 +95,7 @@ pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
         wal: WalOptions {
             segment_bytes: segment_bytes.min(segment_mib_max << 20),
             reserve_segments: WAL_RESERVE_SEGMENTS,
-            memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_MEMORY_BYTES_MAX as u64),
+            memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_WINDOW_BYTES_MAX as u64),
             new_tag: Some(recovery::wal_tag::random()),
         },
         resident_bytes: config.memory_limit / RESIDENT_MEMORY_SHARE,

@@ -10,7 +10,7 @@ use super::bootstrap::Bootstrap;
 use super::bootstrap::moved::Addresses;
 use super::bootstrap::outdated::Position;
 use super::handle::{Inner, MemberHandle};
-use super::load::{LOG_SHARE, Loaded, peer_urls};
+use super::load::{Loaded, peer_urls};
 use super::peer_callbacks::local_member;
 use super::quota::QuotaGuard;
 use super::{Member, Reopen, Surroundings, Threads};
@@ -514,7 +514,6 @@ fn request_timeout(config: &Config) -> Duration {
 /// The core's identity and timing.
 fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> ReplicaConfig {
     let tick = config.heartbeat_interval;
-    let log_memory_bytes = config.snapshot_log_bytes.min(config.memory_limit / LOG_SHARE);
 
     ReplicaConfig {
         member: MemberId(own),
@@ -524,7 +523,7 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         tick_ms: millis(tick),
         heartbeat_ticks: 1,
         election_ticks: ticks(config.election_timeout, tick),
-        log_memory_bytes: usize::try_from(log_memory_bytes).unwrap_or(usize::MAX),
+        log_window_bytes: usize::try_from(config.snapshot_log_bytes).unwrap_or(usize::MAX),
         append_bytes: mechi_core::limits::RAFT_MESSAGE_BYTES_MAX,
         linger_ms: mechi_core::limits::LINGER_MS,
         avoids_leadership: config.avoids_leadership,

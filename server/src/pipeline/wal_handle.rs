@@ -3,9 +3,9 @@
 use crate::pipeline::stage::Stage;
 use mechi_core::input::Ticket;
 use mechi_core::outcome::Fatal;
-use mechi_core::types::{Index, Term};
-use mechi_core::wal::SegmentCheck;
+use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::record::Record;
+use mechi_core::wal::{SegmentCheck, Wanted};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,6 +23,8 @@ pub(crate) enum Request {
     Snapshot { index: Index, term: Term },
     /// Free the WAL below this index, as far as a recorded snapshot covers it.
     Trim(Index),
+    /// Have entries read for a lagging member, and sent to the driver.
+    Read { to: MemberId, wanted: Wanted },
     /// Check and repair the file `vouched`, and list the segments for the scrubber.
     Survey(SyncSender<Survey>),
     /// Take a segment that has failed a check out of the WAL.

@@ -23,9 +23,9 @@ use crate::telemetry::metrics::Metrics;
 use mechi_core::input::{Input, Ticket};
 use mechi_core::limits::DISK_FULL_RETRY_MS;
 use mechi_core::outcome::Fatal;
-use mechi_core::types::Index;
+use mechi_core::types::{Index, MemberId};
 use mechi_core::wal::record::Record;
-use mechi_core::wal::{self, Wal};
+use mechi_core::wal::{self, Wal, Wanted};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -111,6 +111,9 @@ impl WalWorker {
 
         if let Some(index) = batch.trim_index {
             self.log.trim(index)?;
+        }
+        for (to, wanted) in batch.reads {
+            self.log.begin_read(to, wanted);
         }
         // Sending fails only if the receiver no longer waits.
         if let Some(done) = batch.survey {
@@ -266,6 +269,17 @@ impl WalThread {
         Ok(())
     }
 
+    /// Reads entries on another thread, so that no write waits for the disk meanwhile. The core asks for one read for
+    /// each member at a time, which bounds these threads.
+    fn begin_read(&self, to: MemberId, wanted: Wanted) {
+        let (reader, driver, first) = (self.wal.reader(wanted), self.driver.clone(), wanted.first);
+        let read = move || driver.feed(Input::LogRead { to, first, entries: reader.read() });
+        if let Err(error) = std::thread::Builder::new().name("wal-read".to_owned()).spawn(read) {
+            tracing::warn!(%error, %to, "no thread can read the WAL: the member gets a snapshot");
+            self.driver.feed(Input::LogRead { to, first, entries: Vec::new() });
+        }
+    }
+
     /// Rewrites the file `vouched` if it is damaged, and lists the segments for the scrubber.
     fn survey(&mut self) -> Survey {
         let vouched = match self.wal.check_vouched() {
@@ -315,6 +329,7 @@ struct Batch {
     ticket: Option<Ticket>,
     snapshot_index: Option<Index>,
     trim_index: Option<Index>,
+    reads: Vec<(MemberId, Wanted)>,
     // The scrubber sends one request at a time, so a batch contains at most one survey or retirement.
     survey: Option<SyncSender<Survey>>,
     retire: Option<Retire>,
@@ -344,6 +359,7 @@ impl Batch {
                     batch.snapshot_index = Some(index);
                 }
                 Request::Trim(index) => batch.trim_index = batch.trim_index.max(Some(index)),
+                Request::Read { to, wanted } => batch.reads.push((to, wanted)),
                 Request::Survey(done) => batch.survey = Some(done),
                 Request::Retire(retire) => batch.retire = Some(retire),
                 Request::CloseClean { applied, done } => batch.close_clean = Some(CloseClean { applied, done }),

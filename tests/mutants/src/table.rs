@@ -317,7 +317,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "merge_misses_a_sweep",
         "records that die during a merge stay alive in its copy",
-        &[Simulator(3, "the store holds Tally")],
+        &[Simulator(3, "a merge has copied")],
         &[instead(
             "store/catalog.rs",
             "self.merge.as_mut().map(|merge| &mut merge.writer.generation)",

@@ -88,6 +88,24 @@ async fn a_follower_that_installs_a_snapshot_under_load_gets_entries_without_a_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_lags_catches_up_from_the_wal_of_any_other_member_which_holds_no_memory_for_it() {
+    let cluster = Cluster::direct(Kind::Mechi, None, 3, &[]).expect("they start");
+    let leader = cluster.leader().await.expect("a leader");
+    let [leader, follower, late] = [0, 1, 2].map(|step| &cluster.members[(leader + step) % 3]);
+    late.must_stop();
+    mechi_harness::fill::fill(&leader.endpoint(), 4, 2_500, 16 << 10, |n| format!("key/{n}")).await;
+    for member in [leader, follower] {
+        assert!(member.metric(r#"mechi_memory_bytes{part="raft_log"}"#) < f64::from(8 << 20));
+    }
+
+    follower.call(async |mut client| client.get("key/0").await).await;
+    leader.must_kill();
+    late.spawn().expect("starts");
+    assert_eq!(late.call(async |mut client| client.get("key/2499").await).await.count, 1);
+    late.never_logged("receiving database snapshot");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_was_sent_and_then_replaced_is_removed_without_further_writes() {
     let cluster = Cluster::direct(Kind::Mechi, None, 3, &["--snapshot-log-bytes=1MiB"]).expect("they start");
     let follower = &cluster.members[(cluster.leader().await.expect("a leader") + 1) % 3];

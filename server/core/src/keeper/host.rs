@@ -46,6 +46,9 @@ pub trait Host {
     /// Bytes of WAL since the newest snapshot, which is at `index`.
     fn wal_bytes_since(&self, index: Index) -> u64;
 
+    /// Members that lag need the entries after this one from the WAL.
+    fn log_needed_after(&self) -> Index;
+
     /// Measures the free space of the member's disks.
     fn free_space(&self) -> FreeSpace;
 
@@ -104,10 +107,10 @@ pub enum Event<'a> {
     SnapshotMade {
         /// The snapshot.
         manifest: &'a Manifest,
-        /// The first entry that the WAL must keep, which depends on the oldest kept snapshot.
+        /// The first entry that the WAL must keep, for the oldest kept snapshot or for another member.
         trim: Index,
     },
-    /// The host must trim the WAL below this index.
+    /// The host must trim the WAL below this index, and tell raft.
     Trim(Index),
     /// A full disk has aborted a snapshot; the keeper tries again.
     DiskFull(&'a io::Error),

@@ -28,6 +28,7 @@ mod disk_bound;
 mod flushing;
 mod snapshot_schedule;
 mod snapshots;
+mod trimming;
 mod snapshot_retention;
 mod snapshot_checks;
 mod repairs;
@@ -55,6 +56,7 @@ use repairs::Repairs;
 use snapshots::Snapshotting;
 use std::time::Duration;
 use sweeping::{SweepStatus, Sweeping};
+use trimming::Trimming;
 use usage::{IdleTimer, Usage};
 
 /// Where a member's files are.
@@ -109,6 +111,7 @@ pub struct Keeper<D> {
 
     flushing: Flushing,
     snapshotting: Snapshotting<D>,
+    trimming: Trimming,
     sweeping: Sweeping,
     merging: Merging,
     caching: Caching,
@@ -128,6 +131,7 @@ impl<D: Disk> Keeper<D> {
             idle_timer: IdleTimer::default(),
             flushing: Flushing::default(),
             snapshotting: Snapshotting::new(),
+            trimming: Trimming::default(),
             sweeping: Sweeping::new(&policy),
             merging: Merging::default(),
             caching: Caching::new(&policy),
@@ -159,6 +163,7 @@ impl<D: Disk> Keeper<D> {
         let mut has_more = self.step_flush(host, &usage)?;
         self.finish_repairs(host, &usage)?;
         self.remove_older_if_scarce(host, &usage)?;
+        self.step_trim(host, usage.is_space_scarce());
         self.remove_leftovers(host)?;
         has_more |= self.step_snapshot(host, &usage)?;
 

@@ -1,4 +1,4 @@
-//! Decides which snapshots stay, and how far the WAL is trimmed.
+//! Decides which snapshots stay, and how far the WAL may be trimmed.
 //!
 //! The member needs only its newest snapshot and the WAL after it. While there is room, it also keeps the snapshot
 //! before that one, the *older* snapshot, with its WAL. A start falls back on them if the newest one is damaged.
@@ -43,7 +43,8 @@ impl<D: Disk> Keeper<D> {
 
         // A repair trims the snapshot's last entry too, since a damaged segment may end with it.
         let oldest_index = self.snapshots[0].index();
-        let trim = if is_repair { oldest_index + 1 } else { oldest_index };
+        self.trimming.allowed = if is_repair { oldest_index + 1 } else { oldest_index };
+        let trim = self.next_trim(host, pressure == Pressure::None && !is_repair);
         let manifest = self.snapshots.last().expect("the new snapshot is kept");
         host.report(Event::SnapshotMade { manifest, trim });
 
@@ -141,7 +142,7 @@ impl<D: Disk> Keeper<D> {
         }
 
         self.keep_newest(host, 1)?;
-        host.report(Event::Trim(self.snapshot_index()));
+        self.trimming.allowed = self.snapshot_index();
         self.snapshotting.older_log_bytes = Some(0);
         Ok(())
     }

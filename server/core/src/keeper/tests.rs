@@ -26,6 +26,9 @@ struct Member {
     oldest_view: Cell<i64>,
     dispatched: Cell<i64>,
     log_bytes: Cell<u64>,
+    log_needed_after: Cell<Index>,
+    /// The index below which the WAL is trimmed.
+    trimmed: Cell<Index>,
     free_bytes: Cell<u64>,
     ballast_bytes: Cell<u64>,
     evidence_bytes: Cell<u64>,
@@ -44,6 +47,8 @@ fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
         oldest_view: Cell::new(i64::MAX),
         dispatched: Cell::new(i64::MAX),
         log_bytes: Cell::new(0),
+        log_needed_after: Cell::new(Index::MAX),
+        trimmed: Cell::new(0),
         free_bytes: Cell::new(free_bytes),
         ballast_bytes: Cell::new(0),
         evidence_bytes: Cell::new(0),
@@ -121,6 +126,10 @@ impl Host for Member {
         self.log_bytes.get()
     }
 
+    fn log_needed_after(&self) -> Index {
+        self.log_needed_after.get()
+    }
+
     fn free_space(&self) -> FreeSpace {
         FreeSpace { data: Some(self.free_bytes.get()), wal: None, ballast: self.ballast_bytes.get() }
     }
@@ -153,9 +162,38 @@ impl Host for Member {
         if matches!(event, Event::Written(_)) && self.fills_after_write.take() {
             self.free_bytes.set(0);
         }
+        if let Event::Trim(trim) | Event::SnapshotMade { trim, .. } = event {
+            self.trimmed.set(trim);
+        }
         if let Event::Room(room) = event {
             self.room.set(room);
         }
+    }
+}
+
+#[test]
+fn the_wal_stays_for_a_member_that_lags_until_that_has_moved_on_or_room_is_scarce() {
+    let lacks_space: fn(&Member) = |member| member.free_bytes.set(0);
+    let nears_bound: fn(&Member) = |member| member.log_bytes.set(AMPLE_BYTES);
+    for make_scarce in [lacks_space, nears_bound] {
+        let (member, mut keeper) = start(10 * AMPLE_BYTES);
+        member.log_needed_after.set(3);
+        for _snapshot in 0..2 {
+            (0..10).for_each(|_| member.put());
+            keeper.want_snapshot(&member);
+            member.run_seconds(&mut keeper, 3);
+        }
+        assert_eq!((keeper.snapshot_index(), member.trimmed.get()), (20, 4));
+
+        for (needed_after, trimmed) in [(6, 7), (15, 10)] {
+            member.log_needed_after.set(needed_after);
+            member.step(&mut keeper);
+            assert_eq!(member.trimmed.get(), trimmed, "the older snapshot is at 10");
+        }
+
+        make_scarce(&member);
+        member.step(&mut keeper);
+        assert_eq!(member.trimmed.get(), 20);
     }
 }
 

@@ -194,6 +194,8 @@ impl Member {
 
             // The disk.
             Input::Persisted(ticket) => self.replica.persisted(ticket),
+            Input::LogRead { to, first, entries } => self.replica.log_read(to, first, entries),
+            Input::Trimmed(index) => self.replica.trimmed(index),
             Input::SnapshotMade { index, term } => self.replica.snapshot_made(index, term),
             Input::Room(room) => self.replica.set_room(room),
 
@@ -263,6 +265,11 @@ impl Member {
 
         let leases_due = self.lessor.next_due().unwrap_or(latest);
         self.replica.next_tick().min(leases_due).clamp(soonest, latest)
+    }
+
+    /// The WAL should keep the entries after this one, for members that lag.
+    pub fn log_needed_after(&self) -> Index {
+        self.replica.log_needed_after()
     }
 
     /// The bytes of the log's entries in memory.

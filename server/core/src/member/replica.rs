@@ -16,7 +16,7 @@ use crate::membership::{AppliedChange, Configuration, Step};
 use crate::outcome::Fatal;
 use crate::propose::{Leader, Proposals};
 use crate::raft::{Node, ReplicaConfig};
-use crate::types::entry::LogTail;
+use crate::types::entry::{Entry, LogTail};
 use crate::types::{Index, MemberId, MonoMillis, Term};
 use bytes::Bytes;
 use mechi_proto::mechipb::Command;
@@ -160,6 +160,21 @@ impl Replica {
     /// Hands leadership to `to`, or to the best successor if `to` is 0.
     pub fn transfer(&mut self, to: MemberId) {
         self.node.transfer(to);
+    }
+
+    /// The WAL should keep the entries after this one, for members that lag.
+    pub fn log_needed_after(&self) -> Index {
+        self.node.log_needed_after()
+    }
+
+    /// Takes the entries from index `first` on that were read from the WAL for the member `to`.
+    pub fn log_read(&mut self, to: MemberId, first: Index, entries: Vec<Entry>) {
+        self.node.log_read(to, first, entries);
+    }
+
+    /// Notes that the WAL is trimmed below `index`.
+    pub fn trimmed(&mut self, index: Index) {
+        self.node.trimmed(index);
     }
 
     /// Notes a durable snapshot that ends with this entry.

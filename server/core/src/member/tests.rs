@@ -6,6 +6,7 @@ use crate::limits::{DIGEST_EVERY, LEASE_PAUSE_GRACE_MS};
 use crate::membership::Step;
 use crate::types::MemberId;
 use crate::types::entry::Entry;
+use crate::wal::record::Record;
 use mechi_proto::etcdserverpb::LeaseCheckpoint;
 
 /// A member whose disk and state machine finish at once; a test moves its clock.
@@ -19,6 +20,8 @@ struct One {
     /// Entries wait in `waiting` and are not applied.
     paused: bool,
     waiting: Vec<Entry>,
+    /// Every written entry.
+    wal: Vec<Entry>,
 }
 
 const TICK: u64 = 10;
@@ -35,8 +38,15 @@ fn lease(id: i64, ttl: i64, remaining_ttl: i64) -> mechipb::Lease {
 impl One {
     fn new(voters: u64, leases: Vec<mechipb::Lease>) -> Self {
         let member = Member::new(config(voters, leases)).unwrap();
-        let mut one =
-            Self { member, now: 1_000, seen: Vec::new(), commands: Vec::new(), paused: false, waiting: Vec::new() };
+        let mut one = Self {
+            member,
+            now: 1_000,
+            seen: Vec::new(),
+            commands: Vec::new(),
+            paused: false,
+            waiting: Vec::new(),
+            wal: Vec::new(),
+        };
         one.feed(Input::Tick { wall_ms: 0 });
         one
     }
@@ -49,7 +59,13 @@ impl One {
             let mut any = !effects.is_empty();
             for effect in effects {
                 match effect {
-                    Effect::Persist { ticket, sync: true, .. } => {
+                    Effect::ReadLog { to, wanted } => {
+                        let entries = vec![self.wal[wanted.first as usize - 1].clone()];
+                        self.member.feed(MonoMillis(self.now), Input::LogRead { to, first: wanted.first, entries });
+                    }
+                    Effect::Persist { ticket, sync: true, records } => {
+                        let entry = |record| if let Record::Entry(entry) = record { Some(entry) } else { None };
+                        self.wal.extend(records.into_iter().filter_map(entry));
                         self.member.feed(MonoMillis(self.now), Input::Persisted(ticket));
                     }
                     Effect::Persist { .. } => {}
@@ -329,7 +345,7 @@ impl Three {
         let start = |id| {
             let mut config = config(3, Vec::new());
             config.replica.member = MemberId(id);
-            One { member: Member::new(config).unwrap(), ..One::new(1, Vec::new()) }
+            One { member: Member::new(config).unwrap(), wal: Vec::new(), ..One::new(1, Vec::new()) }
         };
         let mut three = Self { members: [1, 2, 3].map(start), senders: Vec::new(), deaf: 0 };
         three.members[0].pass(25 * TICK);
@@ -379,12 +395,63 @@ fn a_follower_acknowledges_an_entry_and_not_its_commit_notice() {
 }
 
 #[test]
-fn entries_stay_in_memory_only_while_a_member_lacks_them() {
+fn a_member_that_lags_gets_from_the_wal_what_has_left_the_memory() {
     let mut three = Three::new();
     three.deaf = 3;
-    (0..8).for_each(|_| three.put(1 << 20));
-    assert_eq!(three.log_mib(), [8, 8, 0]);
+    let lagging_at = three.members[2].wal.len() as u64;
+    (0..30).for_each(|_| three.put(1 << 20));
+    assert_eq!(three.log_mib(), [3, 3, 0]);
+    assert_eq!(three.members[..2].iter().map(|one| one.member.log_needed_after()).max(), Some(lagging_at));
     three.deaf = 0;
     assert_eq!(three.log_mib(), [0, 0, 0]);
-    assert_eq!(three.members[2].commands.iter().filter(|command| matches!(command, Request::Put(_))).count(), 8);
+    assert_eq!(three.members[2].commands.iter().filter(|command| matches!(command, Request::Put(_))).count(), 30);
+    assert_eq!(three.members[0].member.log_needed_after(), lagging_at + 30);
+}
+
+#[test]
+fn lost_appends_from_the_wal_are_sent_again() {
+    let mut three = Three::new();
+    three.deaf = 3;
+    (0..30).for_each(|_| three.put(1 << 20));
+
+    // The follower answers until it has a few entries, and then loses all that are under way.
+    three.members[0].pass(TICK);
+    while three.members[2].wal.len() < 4 {
+        for from in [0, 2] {
+            for effect in std::mem::take(&mut three.members[from].seen) {
+                if let Effect::Send { to, message, .. } = effect {
+                    three.members[to.0 as usize - 1].feed(Input::Peer(message));
+                }
+            }
+        }
+    }
+    let is_append = |effect: &&Effect| matches!(effect, Effect::Send { urgent: false, .. });
+    assert_eq!(three.members[0].seen.iter().filter(is_append).count(), crate::limits::LOG_READS_INFLIGHT_MAX);
+    three.deliver();
+
+    three.deaf = 0;
+    three.log_mib();
+    assert!(three.members[2].wal == three.members[0].wal);
+}
+
+#[test]
+fn the_entries_after_a_snapshot_stay_in_the_wal_however_long_its_transfer_takes_unless_the_keeper_trims_them() {
+    let mut three = Three::new();
+    three.deaf = 3;
+    (0..70).for_each(|_| three.put(1 << 20));
+    let Entry { index, term, .. } = *three.members[0].wal.last().unwrap();
+    three.members[0].feed(Input::SnapshotMade { index, term });
+    three.deaf = 0;
+    three.log_mib();
+
+    // The offer is never answered. An hour passes.
+    for _ in 0..100 {
+        three.members.iter_mut().for_each(|one| one.now += 36_000);
+        three.put(1 << 20);
+    }
+    assert_eq!((three.log_mib()[0], three.members[0].member.log_needed_after()), (3, index));
+
+    three.members[0].feed(Input::Trimmed(index + 2));
+    three.log_mib();
+    assert!(three.members[0].member.log_needed_after() > index + 30, "only the window is left");
 }

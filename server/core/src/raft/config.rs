@@ -1,6 +1,6 @@
 //! The identity and timing of a raft node.
 
-use crate::limits::{LOG_MEMORY_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, REQUEST_TIMEOUT_MS};
+use crate::limits::{LOG_WINDOW_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, REQUEST_TIMEOUT_MS};
 use crate::membership::Configuration;
 use crate::types::MemberId;
 
@@ -24,9 +24,8 @@ pub struct ReplicaConfig {
     pub heartbeat_ticks: usize,
     /// The minimum of the election timeout in ticks; the maximum is just below twice that.
     pub election_ticks: usize,
-    /// Bytes of applied entries kept in memory for members that lag a little; at most
-    /// [`LOG_MEMORY_BYTES_MAX`].
-    pub log_memory_bytes: usize,
+    /// Bytes of applied entries that stay available for members that lag; at most [`LOG_WINDOW_BYTES_MAX`].
+    pub log_window_bytes: usize,
     /// Bytes of entries in one append, unless a single entry is larger; [`RAFT_MESSAGE_BYTES_MAX`] in production. A
     /// follower takes an append whole or not at all, so the reserves of its disk must cover one.
     pub append_bytes: u64,
@@ -47,7 +46,7 @@ impl ReplicaConfig {
             tick_ms,
             heartbeat_ticks: 1,
             election_ticks: 10,
-            log_memory_bytes: LOG_MEMORY_BYTES_MAX,
+            log_window_bytes: LOG_WINDOW_BYTES_MAX,
             append_bytes: RAFT_MESSAGE_BYTES_MAX,
             linger_ms: 0,
             avoids_leadership: false,

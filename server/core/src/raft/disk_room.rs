@@ -532,7 +532,7 @@ impl Node {
                     if is_due && follower.would_gain_from(self.rooms.own.snapshot) {
                         follower.rescue = Rescue::Building(applied);
                         follower.next_rescue = MonoMillis(now.0 + RESCUE_ELECTION_TIMEOUTS * election_ms);
-                        self.pins.pin_while_building(*member, applied, now);
+                        self.catch_up.pin_while_building(*member, applied);
                         self.queued_effects.push(Effect::BuildSnapshot);
                     }
                 }
@@ -542,7 +542,7 @@ impl Node {
                     let progress = self.raw.raft.prs().get(member.0);
                     if is_stalled && progress.is_some_and(|progress| progress.state != ProgressState::Snapshot) {
                         follower.rescue = Rescue::Offered;
-                        self.pins.pin(*member, index, now);
+                        self.catch_up.pin(*member, index);
                         self.queued_effects.push(Effect::SendSnapshot { to: *member, index, term, keeps_reserves });
                     } else {
                         follower.rescue = Rescue::None;

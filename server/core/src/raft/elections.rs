@@ -40,6 +40,7 @@ impl Node {
 
         self.take_failover_turn();
         if due_ticks > 0 {
+            self.tick_old_entries();
             self.shrink_log(self.raw.raft.raft_log.applied);
         }
     }

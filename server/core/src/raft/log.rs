@@ -1,10 +1,11 @@
-//! The log as raft reads it: the newest entries, in memory.
+//! The log as raft reads it: the newest entries in memory, and the terms of older ones that are only in the WAL.
 //!
 //! It holds the entries that were handed to the write-ahead log, durable or not; raft itself tracks which are durable.
-//! Applied entries are dropped from the front to bound the memory. raft then treats them as compacted, and sends a
-//! snapshot to a member that needs them.
+//! Applied entries are *dropped* from memory, and later *forgotten*. raft gets a dropped entry only after it was read
+//! from the WAL. It treats a forgotten one as compacted, and sends a snapshot to a member that needs it.
 
 use crate::types::{Index, MemberId, Term};
+use crate::wal::Wanted;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use std::cell::RefCell;
@@ -15,10 +16,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 48;
 
 /// The newest entries, without a gap.
 pub(super) struct Log {
-    /// The entry just before the first one in `entries`.
-    before: EntryId,
+    /// Some of the dropped entries, ascending: the last forgotten one, the last of each term, one after every
+    /// `mark_bytes`, and the one just before `entries`.
+    marks: VecDeque<Mark>,
+    mark_bytes: u64,
+    /// Entries from the WAL, for the append that raft is making.
+    loaded: RefCell<Option<Vec<Entry>>>,
     entries: VecDeque<Entry>,
-    /// The [offset](Log::offset) of `before`, and then that of each of the `entries`.
+    /// The [offset](Log::offset) of the last dropped entry, and then that of each of the `entries`.
     offsets: VecDeque<u64>,
     /// The sum of [`memory_bytes`] over `entries`.
     bytes: usize,
@@ -37,16 +42,28 @@ struct EntryId {
     term: Term,
 }
 
+/// A dropped entry. All entries since the previous mark have its term.
+#[derive(Clone, Copy)]
+struct Mark {
+    index: Index,
+    term: Term,
+    offset: u64,
+}
+
 impl Log {
-    /// Makes a log of `entries`. They must follow the entry with `before_index` and `before_term` without a gap.
+    /// Makes a log of `entries`. They must follow the entry with `before_index` and `before_term` without a gap. The
+    /// [offsets](Log::offset) of dropped entries will be accurate to `mark_bytes`.
     pub(super) fn new(
         (before_index, before_term): (Index, Term),
         entries: Vec<Entry>,
         hard_state: HardState,
         conf_state: ConfState,
+        mark_bytes: u64,
     ) -> Self {
         let mut log = Self {
-            before: EntryId { index: before_index, term: before_term },
+            marks: VecDeque::from([Mark { index: before_index, term: before_term, offset: 0 }]),
+            mark_bytes,
+            loaded: RefCell::default(),
             entries: VecDeque::with_capacity(entries.len()),
             offsets: VecDeque::from([0]),
             bytes: 0,
@@ -83,19 +100,51 @@ impl Log {
 
     /// The bytes of data in all entries up to `index`, counted from the first entry that this process has had.
     ///
-    /// The difference of two offsets is the data between two entries. An `index` outside the log in memory counts as
-    /// the nearer end of that log.
+    /// The difference of two offsets is the data between two entries. An `index` outside the log counts as the nearer
+    /// end of the log.
     pub(super) fn offset(&self, index: Index) -> u64 {
-        let entry_count = index.clamp(self.before.index, self.last()) - self.before.index;
+        if index < self.before_memory() {
+            return self.marks[self.marks.partition_point(|mark| mark.index <= index).saturating_sub(1)].offset;
+        }
+        let entry_count = index.min(self.last()) - self.before_memory();
         self.offsets[usize::try_from(entry_count).expect("the tail fits in memory")]
     }
 
+    /// The last entry that is forgotten.
+    pub(super) fn forgotten(&self) -> Index {
+        self.marks[0].index
+    }
+
+    /// The last entry that is not in memory.
+    pub(super) fn before_memory(&self) -> Index {
+        self.marks[self.marks.len() - 1].index
+    }
+
+    /// Describes the next message's dropped entries from index `first` on, for a read of the WAL.
+    pub(super) fn wanted_from(&self, first: Index, bytes_max: u64) -> Wanted {
+        assert!(self.forgotten() < first && first <= self.before_memory(), "entry {first} is only in the WAL");
+        let term = self.mark_of(first).term;
+        let last = self.marks[self.marks.partition_point(|mark| mark.term <= term) - 1].index;
+        Wanted { first, last, term, bytes_max }
+    }
+
+    /// Sets what raft gets when it next asks for dropped entries. With `None`, it sends no append.
+    pub(super) fn set_loaded(&self, entries: Option<Vec<Entry>>) {
+        self.loaded.replace(entries);
+    }
+
+    /// The first mark at or after the dropped entry at `index`.
+    fn mark_of(&self, index: Index) -> Mark {
+        self.marks[self.marks.partition_point(|mark| mark.index < index)]
+    }
+
+    /// The first entry in memory.
     fn first(&self) -> Index {
-        self.before.index + 1
+        self.before_memory() + 1
     }
 
     fn last(&self) -> Index {
-        self.before.index + self.entries.len() as u64
+        self.before_memory() + self.entries.len() as u64
     }
 
     /// Appends entries. An entry with a known index replaces the old one and all after it.
@@ -136,14 +185,41 @@ impl Log {
         }
     }
 
-    /// Drops the oldest entries until the log has at most `bytes_max` bytes. Entries after `last_droppable` always
-    /// stay.
+    /// Drops the oldest entries until the memory holds at most `bytes_max` bytes. Entries after `last_droppable`
+    /// always stay.
     pub(super) fn shrink(&mut self, last_droppable: Index, bytes_max: usize) {
         while self.bytes > bytes_max && self.first() <= last_droppable {
             let Some(dropped) = self.entries.pop_front() else { break };
             self.offsets.pop_front();
             self.bytes -= memory_bytes(&dropped);
-            self.before = EntryId { index: dropped.index, term: dropped.term };
+
+            let mut newest = self.marks.iter().rev();
+            if let (Some(last), Some(previous)) = (newest.next(), newest.next())
+                && last.term == dropped.term
+                && last.offset - previous.offset < self.mark_bytes
+            {
+                self.marks.pop_back();
+            }
+            self.marks.push_back(Mark { index: dropped.index, term: dropped.term, offset: self.offsets[0] });
+        }
+    }
+
+    /// Forgets the dropped entries up to `index`.
+    pub(super) fn forget(&mut self, index: Index) {
+        let index = index.min(self.before_memory());
+        if index > self.forgotten() {
+            let mark = Mark { index, term: self.mark_of(index).term, offset: self.offset(index) };
+            self.marks.drain(..self.marks.partition_point(|mark| mark.index <= index));
+            self.marks.push_front(mark);
+        }
+    }
+
+    /// Forgets the dropped entries that at least `window_bytes` of data follow, but none after `last_forgettable`.
+    pub(super) fn forget_beyond(&mut self, last_forgettable: Index, window_bytes: u64) {
+        let end = self.offset(self.last());
+        let count = self.marks.partition_point(|mark| end - mark.offset >= window_bytes);
+        if let Some(newest) = count.checked_sub(1) {
+            self.forget(self.marks[newest].index.min(last_forgettable));
         }
     }
 
@@ -169,8 +245,13 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        if low < self.first() {
+        if low <= self.forgotten() {
             return Err(Error::Store(StorageError::Compacted));
+        }
+        if low < self.first() {
+            let loaded = self.loaded.take().ok_or(Error::Store(StorageError::LogTemporarilyUnavailable))?;
+            assert!(loaded.first().is_none_or(|entry| entry.index == low), "the wanted entries were loaded");
+            return Ok(loaded);
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
@@ -194,11 +275,11 @@ impl Storage for Log {
     }
 
     fn term(&self, index: Index) -> Result<Term> {
-        if index == self.before.index {
-            return Ok(self.before.term);
-        }
-        if index < self.before.index {
+        if index < self.forgotten() {
             return Err(Error::Store(StorageError::Compacted));
+        }
+        if index < self.first() {
+            return Ok(self.mark_of(index).term);
         }
 
         match self.entries.get(self.slot(index)) {
@@ -208,7 +289,7 @@ impl Storage for Log {
     }
 
     fn first_index(&self) -> Result<Index> {
-        Ok(self.first())
+        Ok(self.forgotten() + 1)
     }
 
     fn last_index(&self) -> Result<Index> {
@@ -219,7 +300,7 @@ impl Storage for Log {
     /// the receiver fetches the files, and its raft never sees this `Snapshot`.
     fn snapshot(&self, _request_index: Index, to: u64) -> Result<Snapshot> {
         let EntryId { index, term } = self.snapshot;
-        if index == 0 || index < self.before.index {
+        if index == 0 || index < self.forgotten() {
             self.awaiting_snapshot.borrow_mut().insert(MemberId(to));
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
@@ -242,7 +323,7 @@ mod tests {
 
     fn log(before: (Index, Term), entries: &[(Index, Term)]) -> Log {
         let entries = entries.iter().map(|(index, term)| entry(*index, *term, 10)).collect();
-        Log::new(before, entries, HardState::default(), ConfState::default())
+        Log::new(before, entries, HardState::default(), ConfState::default(), 30)
     }
 
     fn entries(log: &Log, low: Index, high: Index, max: u64) -> Result<Vec<Index>> {
@@ -305,6 +386,9 @@ mod tests {
 
         log.shrink(5, 0);
         log.append(&[entry(7, 3, 5)]);
+        assert_eq!(offsets(&log), [0, 0, 10, 11, 16, 16]);
+
+        log.forget(5);
         assert_eq!(offsets(&log), [10, 10, 10, 11, 16, 16]);
     }
 
@@ -325,6 +409,37 @@ mod tests {
         assert_eq!((log.first(), log.last(), log.term(3).unwrap()), (4, 4, 2));
         log.shrink(9, 0);
         assert_eq!((log.first(), log.last(), log.bytes), (5, 4, 0));
+    }
+
+    #[test]
+    fn dropped_entries_keep_their_terms_until_they_are_forgotten_and_are_given_only_when_loaded() {
+        let term_of = |index: Index| 1 + index / 10;
+        let mut log = log((0, 0), &Vec::from_iter((1..=30).map(|index| (index, term_of(index)))));
+        log.shrink(28, 0);
+        assert!(log.marks.len() < 15);
+        for forgotten in [1, 5, 9, 10, 27] {
+            log.forget(forgotten);
+            assert!(is_compacted(log.term(forgotten - 1)) && is_compacted(entries(&log, forgotten, 31, 0)));
+            assert!((forgotten..=30).all(|index| log.term(index).unwrap() == term_of(index)));
+
+            let first = forgotten + 1;
+            let last = (first / 10 * 10 + 9).min(28);
+            assert_eq!(log.wanted_from(first, 7), Wanted { first, last, term: term_of(first), bytes_max: 7 });
+            assert_eq!(entries(&log, first, 31, 0), Err(Error::Store(StorageError::LogTemporarilyUnavailable)));
+            log.set_loaded(Some(vec![entry(first, term_of(first), 10)]));
+            assert_eq!(entries(&log, first, 31, 0).unwrap(), [first]);
+        }
+    }
+
+    #[test]
+    fn entries_beyond_the_window_are_forgotten_unless_they_are_pinned_or_in_memory() {
+        let mut log = log((0, 0), &Vec::from_iter((1..=30).map(|index| (index, 1))));
+        log.shrink(25, 0);
+        let forgotten = [(4, 100), (30, 100), (30, 0)].map(|(last_forgettable, window_bytes)| {
+            log.forget_beyond(last_forgettable, window_bytes);
+            log.forgotten()
+        });
+        assert_eq!(forgotten, [4, 18, 25]);
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `receive` | checks the messages of other members before raft sees them |
 //! | `ready` | orders writes, messages and committed entries |
-//! | `log`, `pinned_entries` | keep the newest entries in memory |
+//! | `log`, `old_entries` | keep entries for members that lag, in memory and in the WAL |
 //! | `read_index` | confirms linearizable reads |
 //! | `conf_changes` | changes the membership |
 //! | `elections`, `timeout`, `failover` | decide when this member campaigns |
@@ -28,7 +28,7 @@ mod receive;
 mod read_index;
 mod ready;
 mod timeout;
-mod pinned_entries;
+mod old_entries;
 mod failover;
 mod elections;
 mod successor;
@@ -43,7 +43,10 @@ pub(crate) use successor::BEST_SUCCESSOR;
 
 use crate::effect::{Effect, Role};
 use crate::input::Ticket;
-use crate::limits::{COMMITTED_BYTES_PER_READY_MAX, RAFT_INFLIGHT_MAX, RAFT_UNCOMMITTED_BYTES_MAX, READ_TIMEOUT_MS};
+use crate::limits::{
+    COMMITTED_BYTES_PER_READY_MAX, LOG_REPLICATED_FRACTION, RAFT_INFLIGHT_MAX, RAFT_UNCOMMITTED_BYTES_MAX,
+    READ_TIMEOUT_MS,
+};
 use crate::membership::AppliedChange;
 use crate::outcome::Fatal;
 use crate::types::entry::{Entry, HardState, LogTail};
@@ -53,7 +56,7 @@ use conf_changes::Members;
 use disk_room::Rooms;
 use failover::Failover;
 use log::Log;
-use pinned_entries::Pins;
+use old_entries::CatchUp;
 use raft::eraftpb::{self, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use read_index::Reads;
@@ -88,7 +91,7 @@ pub(crate) struct Node {
     is_outdated: bool,
 
     members: Members,
-    pins: Pins,
+    catch_up: CatchUp,
     /// The last entry that all members have, according to the leader's last heartbeat.
     replicated: Index,
 
@@ -114,7 +117,8 @@ impl Node {
         let hard_state = check_tail(&tail, applied)?;
         let conf_state = convert::raft_conf_state(&config.conf);
         let entries = tail.entries.into_iter().map(convert::raft_entry).collect();
-        let log = Log::new(tail.before, entries, convert::raft_hard_state(hard_state), conf_state);
+        let mark_bytes = (config.log_window_bytes / LOG_REPLICATED_FRACTION) as u64;
+        let log = Log::new(tail.before, entries, convert::raft_hard_state(hard_state), conf_state, mark_bytes);
 
         let settings = raft_settings(&config, applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -133,7 +137,7 @@ impl Node {
             last_batch_number_sent: 0,
             is_outdated: false,
             members: Members::new(config.conf.clone()),
-            pins: Pins::default(),
+            catch_up: CatchUp::default(),
             replicated: 0,
             failover: Failover::new(config.avoids_leadership),
             successors: Successors::default(),
@@ -283,9 +287,9 @@ impl Node {
         }
     }
 
-    /// Notes a durable snapshot that ends with this entry. raft offers it to members whose next entry has left memory.
+    /// Notes a durable snapshot that ends with this entry. raft offers it to members whose next entry is forgotten.
     pub(crate) fn snapshot_made(&mut self, index: Index, term: Term) {
-        self.pins.snapshot_made();
+        self.catch_up.snapshot_made();
         self.raw.mut_store().snapshot_made(index, term);
     }
 
@@ -304,6 +308,7 @@ impl Node {
         }
 
         self.writes.release(effects);
+        self.request_old_entries(effects);
         if !self.raw.has_ready() {
             self.give_up_stale_change(effects);
             self.probe_disk();

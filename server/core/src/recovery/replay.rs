@@ -16,7 +16,7 @@ use crate::apply::state::State;
 use crate::apply::{AnswerTo, Outcomes, apply};
 use crate::disk::Disk;
 use crate::flush::{evict_all, flush_all};
-use crate::limits::{LOG_MEMORY_BYTES_MAX, REPLAY_CHECKS_PER_BUDGET, REPLAY_ENTRIES_PER_CHECK};
+use crate::limits::{LOG_WINDOW_BYTES_MAX, REPLAY_CHECKS_PER_BUDGET, REPLAY_ENTRIES_PER_CHECK};
 use crate::outcome::Fatal;
 use crate::snapshot;
 use crate::snapshot::manifest::Manifest;
@@ -212,7 +212,7 @@ pub fn tail(recovered: Recovered, index: Index, term: Term) -> Result<Tail, Fata
 
 /// Drops the oldest applied entries. Returns the index and term of the entry that precedes the remaining ones.
 ///
-/// The newest applied entries stay, up to [`LOG_MEMORY_BYTES_MAX`]. Otherwise every member that lags by one entry after
+/// The newest applied entries stay, up to [`LOG_WINDOW_BYTES_MAX`]. Otherwise every member that lags by one entry after
 /// a restart would need a snapshot.
 fn drop_old_entries(entries: &mut Vec<Entry>, applied_index: Index, applied_term: Term) -> (Index, Term) {
     let applied_count = entries.partition_point(|entry| entry.index <= applied_index);
@@ -224,7 +224,7 @@ fn drop_old_entries(entries: &mut Vec<Entry>, applied_index: Index, applied_term
         return (applied_index, applied_term);
     }
 
-    let dropped_count = applied_count - count_newest_within(applied, LOG_MEMORY_BYTES_MAX);
+    let dropped_count = applied_count - count_newest_within(applied, LOG_WINDOW_BYTES_MAX);
     if dropped_count == 0 && entries[0].index == 1 {
         // The log is complete, so no entry precedes it.
         return (0, 0);
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(kept(log(3, 6, 1), (5, 5)), ((3, 3), vec![4, 5, 6]), "whose term is known");
         assert_eq!(kept(log(3, 6, 1), (3, 3)), ((3, 3), vec![4, 5, 6]));
         assert_eq!(kept(log(3, 6, 1), (2, 2)), ((2, 2), vec![3, 4, 5, 6]));
-        let half = LOG_MEMORY_BYTES_MAX / 2;
+        let half = LOG_WINDOW_BYTES_MAX / 2;
         assert_eq!(kept(log(1, 5, half), (4, 4)), ((2, 2), vec![3, 4, 5]), "as much as its bound allows");
     }
 

@@ -6,7 +6,7 @@ use super::scanned::{Kept, Scanned, recorded_snapshot};
 use super::unread_entries::{self, Unread};
 use super::{retained_entries, segment, vouched_file};
 use crate::disk::{self, Disk, sectors};
-use crate::limits::LOG_MEMORY_BYTES_MAX;
+use crate::limits::LOG_WINDOW_BYTES_MAX;
 use crate::outcome::Fatal;
 use crate::types::entry::{Entry, HardState};
 use crate::types::{Index, Term};
@@ -24,10 +24,10 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Reads all files in `dir`, and keeps about `memory_bytes` of the newest entries in memory. Entries that the
-    /// snapshot covers (up to `snapshot_index`) are also limited to about [`LOG_MEMORY_BYTES_MAX`].
+    /// snapshot covers (up to `snapshot_index`) are also limited to about [`LOG_WINDOW_BYTES_MAX`].
     pub(super) fn read(disk: &impl Disk, dir: &str, snapshot_index: Index, memory_bytes: u64) -> Result<Self, Fatal> {
         let names = disk.list(dir).map_err(disk::fatal("list WAL"))?;
-        let covered_bytes_max = memory_bytes.min(LOG_MEMORY_BYTES_MAX as u64);
+        let covered_bytes_max = memory_bytes.min(LOG_WINDOW_BYTES_MAX as u64);
 
         let mut segments = Vec::new();
         let mut bytes = Vec::new();

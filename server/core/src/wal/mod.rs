@@ -41,6 +41,7 @@ mod carry_over;
 mod open;
 mod writer;
 mod scrub;
+mod reader;
 
 #[cfg(test)]
 mod script_tests;
@@ -48,6 +49,7 @@ mod script_tests;
 pub use contents::Recovered;
 pub use open::Found;
 pub use position::Position;
+pub use reader::{Reader, Wanted};
 pub use recover::Cut;
 pub use scrub::SegmentCheck;
 pub use unread_entries::Unread;

@@ -208,7 +208,7 @@ impl<D: Disk> Wal<D> {
         for scanned in segments {
             if self.has_segment(scanned.id) {
                 for header in scanned.headers() {
-                    self.logged_bytes.add(header.batch_bytes(), header.last_index());
+                    self.logged_bytes.add(header.batch_bytes(), header.last_index(), header.end());
                 }
             }
         }
@@ -217,7 +217,7 @@ impl<D: Disk> Wal<D> {
         let mut overhead_bytes = first_header.batch_bytes();
         for entry in copied {
             let bytes = Record::entry_bytes(entry) as u64;
-            self.logged_bytes.add(bytes, entry.index);
+            self.logged_bytes.add(bytes, entry.index, first_header.at);
             overhead_bytes -= bytes;
         }
         self.logged_bytes.add_overhead(overhead_bytes);

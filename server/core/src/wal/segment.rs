@@ -171,15 +171,18 @@ pub(super) fn scan(segment: u64, bytes: &[u8]) -> Vec<Batch> {
             continue;
         };
 
-        let payload_start = offset + HEADER_BYTES;
-        let payload = bytes.get(payload_start..payload_start + header.length as usize);
-        let intact_payload = payload.filter(|payload| chain(header.previous, payload) == header.chain);
-        batches.push(Batch { header, logged: intact_payload.and_then(record::decode) });
+        batches.push(Batch { header, logged: records(&header, &bytes[offset..]) });
 
         // The length in an intact header is right, so no other batch begins within this one.
         offset += header.batch_bytes() as usize;
     }
     batches
+}
+
+/// Decodes the records of the `batch` that begins with this intact `header`; `None` if its payload is damaged.
+pub(super) fn records(header: &Header, batch: &[u8]) -> Option<Vec<Logged>> {
+    let payload = batch.get(HEADER_BYTES..HEADER_BYTES + header.length as usize)?;
+    if chain(header.previous, payload) == header.chain { record::decode(payload) } else { None }
 }
 
 /// The [`Start`] of a segment with these `batches`; `None` if its first batch is damaged.

@@ -207,7 +207,7 @@ impl<D: Disk> Wal<D> {
         }
 
         self.advance_past(&header);
-        self.logged_bytes.add(header.batch_bytes(), header.last_index());
+        self.logged_bytes.add(header.batch_bytes(), header.last_index(), header.end());
         Ok(())
     }
 

@@ -327,7 +327,7 @@ impl Net {
 
     fn perform(&mut self, id: u64, effect: Effect) {
         let shown = show(&effect);
-        let inner = matches!(effect, Effect::Send { .. } | Effect::Persist { .. });
+        let inner = matches!(effect, Effect::Send { .. } | Effect::Persist { .. } | Effect::ReadLog { .. });
         if self.verbose || !inner {
             writeln!(self.text, "{id}: {shown}").expect("a string takes any text");
         }
@@ -340,6 +340,16 @@ impl Net {
             Effect::RefuseBatch { to, boot, number, .. } => self.refused.push((to.0, boot, number)),
             Effect::Persist { ticket, records, sync } => member.writes.push_back((ticket, records, sync)),
             Effect::Apply(entries) => member.committed.extend(entries),
+            Effect::ReadLog { to, wanted } => {
+                let mut entries = read_tail(&member.disk, member.base).entries;
+                entries.retain(|entry| (wanted.first..=wanted.last).contains(&entry.index));
+                let mut bytes = 0;
+                entries.retain(|entry| {
+                    bytes += entry.data.len() as u64;
+                    entry.index == wanted.first || bytes <= wanted.bytes_max
+                });
+                member.replica.log_read(to, wanted.first, entries);
+            }
             Effect::SteppedOut(is_out) => member.is_out = is_out,
             Effect::Role(role) if role.kind == RoleKind::Leader => {
                 self.leaders.insert(role.term, id);
@@ -494,6 +504,7 @@ fn show(effect: &Effect) -> String {
         }
         Effect::LeaderLacks { committed } => format!("stop: the leader lacks entries up to {committed}"),
         Effect::SteppedOut(is_out) => if *is_out { "step out" } else { "return" }.to_owned(),
+        Effect::ReadLog { to, wanted } => format!("read the WAL from {} for {to}", wanted.first),
         Effect::BuildSnapshot => "build a snapshot".to_owned(),
         Effect::SendSnapshot { to, index, term, keeps_reserves } => {
             let waiver = if *keeps_reserves { "" } else { ", at the cost of its reserves" };

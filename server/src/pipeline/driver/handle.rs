@@ -65,10 +65,16 @@ pub struct DriverHandle {
 }
 
 /// The core's statistics, as of the driver's last turn.
-#[derive(Default)]
 pub(super) struct Gauges {
     pub(super) leases_expired: AtomicU64,
     pub(super) log_bytes: AtomicUsize,
+    pub(super) log_needed_after: AtomicU64,
+}
+
+impl Default for Gauges {
+    fn default() -> Self {
+        Self { leases_expired: 0.into(), log_bytes: 0.into(), log_needed_after: Index::MAX.into() }
+    }
 }
 
 /// The driver's end of its queue, through which it also publishes its role.
@@ -234,6 +240,11 @@ impl DriverHandle {
     /// The number of leases that this member has expired since it was opened.
     pub fn leases_expired(&self) -> u64 {
         self.gauges.leases_expired.load(Relaxed)
+    }
+
+    /// Members that lag need the entries after this one from the WAL.
+    pub fn log_needed_after(&self) -> Index {
+        self.gauges.log_needed_after.load(Relaxed)
     }
 
     /// Bytes of the log's entries in memory.

@@ -215,6 +215,7 @@ impl DriverWorker {
         replies.send(std::mem::take(&mut self.answers));
         queue.gauges.leases_expired.store(member.leases_expired(), Relaxed);
         queue.gauges.log_bytes.store(member.log_bytes(), Relaxed);
+        queue.gauges.log_needed_after.store(member.log_needed_after(), Relaxed);
     }
 
     fn perform(&mut self, effect: Effect) {
@@ -270,6 +271,7 @@ impl DriverWorker {
                     wal.requests.send(request);
                 }
             }
+            Effect::ReadLog { to, wanted } => wal.requests.send(Request::Read { to, wanted }),
             Effect::Apply(entries) => pass_on(apply, Committed::Entries(entries)),
 
             // To clients.

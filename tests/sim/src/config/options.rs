@@ -21,7 +21,7 @@ const SMALL_APPEND_BYTES: u64 = 2 << 10;
 pub(crate) const BACKGROUND_FAULTS: [&str; 5] = ["Operator", "Loss", "Duplicates", "Reordering", "Skew"];
 
 // The choices for the limits that a member may draw again at each start.
-const LOG_MEMORY_BYTES: [usize; 3] = [512, 4 << 10, 64 << 10];
+const LOG_WINDOW_BYTES: [usize; 3] = [512, 4 << 10, 64 << 10];
 const FLUSH_BYTES: [u64; 3] = [512, 4 << 10, 16 << 10];
 const RESIDENT_BYTES: [u64; 3] = [2 << 10, 16 << 10, 1 << 20];
 const LEASE_CHECKPOINT_MS: [u64; 3] = [700, 2_000, 300_000];
@@ -59,7 +59,7 @@ pub struct Options {
     /// Bytes of WAL below which no snapshot is due.
     pub snapshot_log_bytes: u64,
     /// Bytes of applied entries that a member keeps in memory to send to followers that lag.
-    pub log_memory_bytes: usize,
+    pub log_window_bytes: usize,
     /// Whether a member keeps its older snapshot whatever the size of its data.
     pub keeps_older_snapshot: bool,
     /// Bytes of changes at which a member flushes into its store.
@@ -156,7 +156,7 @@ impl Options {
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
             snapshot_log_bytes: *rng.pick(&[12 << 10, 12 << 10, 40 << 10, 150 << 10]),
-            log_memory_bytes: *rng.pick(&LOG_MEMORY_BYTES),
+            log_window_bytes: *rng.pick(&LOG_WINDOW_BYTES),
             keeps_older_snapshot: *rng.pick(&[false, true]),
             flush_bytes: *rng.pick(&FLUSH_BYTES),
             resident_bytes: *store_rng.pick(&RESIDENT_BYTES),
@@ -197,7 +197,7 @@ impl Options {
         let is_disk_small = !self.disk_size_factors.is_empty();
         Self {
             segment_bytes: if is_disk_small { self.segment_bytes } else { segment_bytes },
-            log_memory_bytes: *rng.pick(&LOG_MEMORY_BYTES),
+            log_window_bytes: *rng.pick(&LOG_WINDOW_BYTES),
             flush_bytes: *rng.pick(&FLUSH_BYTES),
             resident_bytes: *rng.pick(&RESIDENT_BYTES),
             lease_checkpoint_ms: *rng.pick(&LEASE_CHECKPOINT_MS),
@@ -356,7 +356,7 @@ impl fmt::Display for Options {
         writeln!(
             f,
             "  log         segments of {} bytes; {} bytes of entries in memory for others",
-            self.segment_bytes, self.log_memory_bytes
+            self.segment_bytes, self.log_window_bytes
         )?;
         writeln!(
             f,

@@ -62,6 +62,7 @@ impl Process {
                 outputs.push(Output::Committed(entries.clone()));
                 self.apply_queue.extend(entries);
             }
+            Effect::ReadLog { to, wanted } => self.wal_stage.queue.push(WalRequest::Read { to, wanted }),
             Effect::BuildSnapshot => self.request_snapshot(now)?,
 
             Effect::Send { to, message, .. } => outputs.push(send(to, PeerMessage::Raft(message))),

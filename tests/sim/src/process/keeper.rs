@@ -166,6 +166,7 @@ impl Process {
             wal: &self.wal,
             wal_queue: RefCell::new(&mut self.wal_stage.queue),
             recorded_snapshot: self.wal_stage.recorded_snapshot,
+            log_needed_after: self.core.log_needed_after(),
             dispatched: self.hub.cursor(),
             is_fetching: self.is_fetching,
             is_full: now.0 < self.keeper_history.full_until_ms,

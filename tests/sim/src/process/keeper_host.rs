@@ -29,6 +29,8 @@ pub(super) struct KeeperHost<'a> {
     pub(super) wal_queue: RefCell<&'a mut Vec<WalRequest>>,
     /// The index of the snapshot that the WAL has recorded last.
     pub(super) recorded_snapshot: Index,
+    /// Members that lag need the entries after this one.
+    pub(super) log_needed_after: Index,
     /// The revision up to which the watch hub has sent its events.
     pub(super) dispatched: i64,
     /// Whether a snapshot is arriving from another member. The keeper must not remove its files.
@@ -88,6 +90,10 @@ impl Host for KeeperHost<'_> {
     fn wal_bytes_since(&self, index: Index) -> u64 {
         // Count nothing until the WAL has recorded the snapshot at `index`.
         if self.recorded_snapshot < index { 0 } else { self.wal.bytes_since(index) }
+    }
+
+    fn log_needed_after(&self) -> Index {
+        self.log_needed_after
     }
 
     fn free_space(&self) -> FreeSpace {

@@ -7,9 +7,9 @@ use super::Process;
 use crate::config::options::STORE_SPARE_BYTES;
 use crate::invariants::wal::WalModel;
 use crate::tested_core::input::{Input, Ticket};
-use crate::tested_core::types::{Index, MonoMillis, Term};
-use crate::tested_core::wal::Error;
+use crate::tested_core::types::{Index, MemberId, MonoMillis, Term};
 use crate::tested_core::wal::record::Record;
+use crate::tested_core::wal::{Error, Wanted};
 use crate::violation::{Checked, context};
 
 /// The WAL writes that are queued or not yet durable.
@@ -48,6 +48,7 @@ pub(super) enum WalRequest {
     Persist { ticket: Ticket, records: Vec<Record>, sync: bool },
     RecordSnapshot { index: Index, term: Term },
     Trim(Index),
+    Read { to: MemberId, wanted: Wanted },
 }
 
 /// The result of an attempt to append.
@@ -69,6 +70,8 @@ struct AfterSync {
     persisted: Option<Ticket>,
     snapshots: Vec<(Index, Term)>,
     trim: Option<Index>,
+    /// They need no fsync, but take about as long as one.
+    reads: Vec<(MemberId, Wanted)>,
 }
 
 impl Batch {
@@ -84,6 +87,7 @@ impl Batch {
                 self.records.push(Record::Snapshot { index, term });
                 self.require_sync().snapshots.push((index, term));
             }
+            WalRequest::Read { to, wanted } => self.require_sync().reads.push((to, wanted)),
             WalRequest::Trim(index) => {
                 let after_sync = self.require_sync();
                 after_sync.trim = after_sync.trim.max(Some(index));
@@ -165,6 +169,10 @@ impl Process {
         }
         if let Some(index) = after_sync.trim {
             self.wal.trim(index).map_err(context("trim"))?;
+            self.core.feed(now, Input::Trimmed(index));
+        }
+        for (to, wanted) in after_sync.reads {
+            self.core.feed(now, Input::LogRead { to, first: wanted.first, entries: self.wal.reader(wanted).read() });
         }
         for (index, term) in after_sync.snapshots {
             self.wal_stage.recorded_snapshot = index;
