@@ -27,7 +27,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "cut_at_first_bad_crc",
         "the log is cut at the first damage, wherever that is",
-        &[Simulator(4, "D2"), Damage("acknowledged up to")],
+        &[Simulator(5, "D2"), Damage("acknowledged up to")],
         &[
             instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "true"),
             // These bugs take everything that is read for durable.
@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(0, "D2"), Damage("acknowledged up to")],
+        &[Simulator(9, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
@@ -132,7 +132,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "revision_from_keys_at_open",
         "the revision at open is that of the newest key that lives",
-        &[Simulator(2, "D2")],
+        &[Simulator(4, "D2")],
         &[before(
             "mvcc/restore.rs",
             "mvcc.compact_revision = compact_revision;",
@@ -238,7 +238,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "compacted_read_by_sweep",
         "a compacted revision can be read until the sweep has come by",
-        &[Simulator(0, "K7")],
+        &[Simulator(1, "K7")],
         &[instead("apply/kv.rs", "requested < mvcc.compact_revision()", "requested < mvcc.history_from()")],
     ),
     // Leases.
@@ -333,7 +333,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(9, "W7")],
+        &[Simulator(2, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
@@ -355,7 +355,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(22, "K1")],
+        &[Simulator(39, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -387,7 +387,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "avoider_keeps_leading",
         "a member that avoids leadership keeps the lead once it has won it",
-        &[Simulator(25, "V9")],
+        &[Simulator(13, "V9")],
         &[instead("raft/successor.rs", "self.transfer(ready[attempts as usize % ready.len()]);", "")],
     ),
     // The keeper.
@@ -400,7 +400,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(1, "V5")],
+        &[Simulator(89, "V5")],
         &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
     ),
     mutant(
@@ -434,7 +434,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(29, "V10")],
+        &[Simulator(49, "V10")],
         &[instead(
             "raft/disk_room.rs",
             "self.take_report(sender, Report::of(message))",
@@ -444,7 +444,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "short_follower_left_behind",
         "a follower that has run out of room never gets past the puts before a delete",
-        &[Simulator(139, "V10")],
+        &[Simulator(49, "V10")],
         &[instead("raft/disk_room.rs", "self.rescue_followers();", "")],
     ),
     // The guards against an operator's slips. These patches name files from the top of the repository.
