@@ -84,10 +84,12 @@ async fn a_foreign_or_damaged_preparation_is_set_aside_and_all_data_is_converted
             fs::rename(other.members[0].data_dir().join("unfinished-takeover"), &folder).expect("moves");
         } else {
             prepare(member, &save(member)).ok();
-            let is_it = |path: &PathBuf| folder.join(path).is_file() && files::name(path).ends_with(damaged);
-            let path = folder.join(listing(&folder).into_keys().find(is_it).expect("it has such a file"));
-            fs::write(&path, Vec::from_iter(fs::read(&path).expect("reads").iter().map(|byte| byte ^ 1)))
-                .expect("writes");
+            // One file of the checkpoint would be enough.
+            let is_it = |path: &PathBuf| path.is_file() && files::name(path).replace("-copy", "").ends_with(damaged);
+            for path in listing(&folder).into_keys().map(|path| folder.join(path)).filter(is_it) {
+                fs::write(&path, Vec::from_iter(fs::read(&path).expect("reads").iter().map(|byte| byte ^ 1)))
+                    .expect("writes");
+            }
         }
         let before = site.facts(0).await;
         site.run_mechi(0);
