@@ -92,7 +92,7 @@ impl Node {
         let log = &self.raw.raft.raft_log;
         match log.term(index) {
             Ok(own_term) if own_term > 0 => term != own_term,
-            // raft returns term 0 for an entry that is no longer in memory. We then know only that its term cannot
+            // raft returns term 0 for an entry that the log has forgotten. We then know only that its term cannot
             // exceed the term of the last committed entry.
             _ => log.term(log.committed).is_ok_and(|committed_term| term > committed_term),
         }
