@@ -1,4 +1,4 @@
-//! The file `seal`: where a generation's blocks lie in its log, and the [parity](super::parity) of that log.
+//! The file `seal`: where a generation's blocks lie in its log, and the [parity] of that log.
 //!
 //! The file follows from the log alone, so an intact log can always make it again. docs/reference/formats.md has its
 //! layout: a header with the table of the blocks, and then the protection of each group of the log.
