@@ -148,7 +148,10 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(40))]
         #[test]
         fn every_entry_is_found_after_replacements_and_restarts(
-            steps in prop::collection::vec((0..12u8, 1..4u64, prop_oneof![9 => 0..30_000usize, 1 => Just(300_000)]), 1..40),
+            steps in prop::collection::vec(
+                (0..12u8, 1..4u64, prop_oneof![9 => 0..30_000usize, 1 => Just(300_000)]),
+                1..40,
+            ),
         ) {
             let disk = SimDisk::new();
             let (mut wal, _) = Wal::open(disk.clone(), "wal", OPTIONS, None).unwrap();
