@@ -267,3 +267,28 @@ impl Scan {
         Ok(if entries.is_empty() { None } else { Some(entries) })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::catalog::{Catalog, Sizes};
+    use crate::store::in_memory::MemStore;
+    use crate::types::record::{Fields, Record};
+
+    #[test]
+    fn no_checkpoint_lists_a_generation_that_cannot_be_read_back() {
+        let (value_frame, key_frame) = (0, 1);
+        for damaged in [None, Some(value_frame), Some(key_frame)] {
+            let (store, mut catalog) = (MemStore::default(), Catalog::new(Sizes::default()));
+            let record = Record::encode(&Fields { key: b"key", mod_revision: 2, ..Fields::default() });
+            catalog.append(&store, &[Entry::new(Revision::new(2, 0), false, record)]).unwrap();
+            let checkpoint = catalog.checkpoint(&store, StateMeta::default(), Tally::default()).unwrap();
+            if let Some(block) = damaged {
+                store.damage(1, block);
+            }
+
+            assert_eq!(checkpoint.commit(&store).is_ok(), damaged.is_none());
+            assert_eq!(store.checkpoint().unwrap().is_some(), damaged.is_none());
+        }
+    }
+}
