@@ -185,9 +185,9 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
     recorder.finish()
 }
 
-/// Starts the extra clients that some faults need, and returns the ballast writer's task, if any.
+/// Starts the extra clients of a run, and returns the ballast writer's task, if any.
 ///
-/// Witnesses are watchers that record every change, in case snapshots replace the WALs. The ballast writer stores large
+/// Witnesses are watchers that record every change, in case checkpoints trim the WALs. The ballast writer stores large
 /// values, so that the WALs grow quickly.
 fn start_helpers(cluster: &Cluster, needs: Needs, recorder: &Arc<Recorder>, seed: u64) -> Option<Task> {
     // etcd needs neither: its WALs are not read, and it takes a snapshot every hundred entries, whatever their size.
@@ -195,9 +195,7 @@ fn start_helpers(cluster: &Cluster, needs: Needs, recorder: &Arc<Recorder>, seed
         return None;
     }
 
-    if needs.snapshots {
-        watcher::start_witnesses(recorder, &cluster.addresses());
-    }
+    watcher::start_witnesses(recorder, &cluster.addresses());
     if !needs.ballast {
         return None;
     }

@@ -222,7 +222,7 @@ impl Watch<'_> {
 
 /// Starts a *witness* at each member: a watcher of all keys, which resumes after each failure.
 ///
-/// Where snapshots have replaced the members' WALs, the witnesses' events show what each revision changed.
+/// Where checkpoints have trimmed the members' WALs, the witnesses' events show what each revision changed.
 pub fn start_witnesses(recorder: &Arc<Recorder>, members: &[Address]) {
     recorder.watchers.witness_revision(EMPTY_REVISION);
     for member in members {

@@ -322,10 +322,6 @@ pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// the disk hangs.
 pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A hang of sled restarts the process. If sled hangs again within this time, the database is rebuilt, because its
-/// content may be the cause.
-pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
-
 /// Loaded records that are cached under one lock on the state. This bounds how long a write waits for that lock.
 pub const CACHED_RECORDS_PER_LOCK: usize = 256;
 
@@ -335,9 +331,12 @@ pub const KEPT_FRAME_BUFFER_BYTES_MAX: usize = 4 * mechi_core::limits::BLOCK_BYT
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
 pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;
 
-/// When the database fails, the process normally restarts itself. It exits instead if the database was just rebuilt,
-/// and fails within this time after the start.
+/// When the database fails, the process normally restarts itself. It exits instead if that happens within this
+/// time after such a restart.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
+
+/// The same for a state that differs from the majority's.
+pub const DIVERGED_SOON: Duration = Duration::from_hours(1);
 
 // sled's caches.
 
@@ -387,15 +386,9 @@ pub const KEEPER_REQUESTS_MAX: usize = 64;
 
 // Recovery and repair.
 
-/// How many damaged files are listed in the error when a start fails; `mechi dump` shows all.
-pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
-
 /// Disk space that a starting member leaves free during its trial replay of the WAL. With less free space, the trial
 /// continues in memory.
 pub const REHEARSAL_SPARE_BYTES: u64 = 16 << 20;
-
-/// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
-pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
 
 /// How long a damaged member looks for a healthy majority, in addition to two election timeouts; then it refuses to
 /// start.
@@ -516,8 +509,8 @@ pub const PEER_FULL_DISK_PAUSE: Duration = Duration::from_secs(10);
 /// Snapshot offers to one member that may wait for an earlier offer to end; further offers fail at once.
 pub const PEER_OFFERS_MAX: usize = 4;
 
-/// How long a member that was offered a snapshot may be silent; then the offer has failed, and its files may be
-/// removed.
+/// How long a member that was offered a snapshot may be silent; then the offer has failed, and its pin
+/// ends.
 pub const PEER_SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// [`PEER_SNAPSHOT_SILENCE`] is extended to at least this many election timeouts.
@@ -532,12 +525,12 @@ pub const PEER_PART_BYTES: usize = 256 << 10;
 /// Bytes of one HTTP/2 frame from a dialled member: a whole part fits into it.
 pub const PEER_FRAME_BYTES: u32 = 2 * PEER_PART_BYTES as u32;
 
-/// Snapshots that may be pinned (kept on disk for other members) at the same time; above that, the least recently
-/// requested one is unpinned.
-pub const PEER_PINS_MAX: usize = 4;
-
 /// Bytes of a snapshot's manifest; a larger one is not fetched.
 pub const PEER_MANIFEST_BYTES_MAX: u64 = 2 << 30;
+
+/// The largest chunk that a member accepts from a peer: a full one, and a last record of the largest size.
+pub const PEER_CHUNK_BYTES_MAX: u64 =
+    2 * (mechi_core::limits::SNAPSHOT_CHUNK_BYTES + mechi_core::limits::PEER_MESSAGE_BYTES_MAX) as u64;
 
 /// Attempts to fetch a snapshot that may end without receiving a new byte; then the offer has failed.
 pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;

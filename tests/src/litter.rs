@@ -12,7 +12,7 @@ const PATHS: [&str; 10] = [
     "copy#.chunk",
     "copy#.part",
     "copy#.free",
-    "store-v3.bak#/checkpoint",
+    "store-v5.bak#/checkpoint",
     "aside-old#/db",
     "evidence-old#/db",
     "+#/db",

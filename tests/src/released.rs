@@ -6,9 +6,10 @@
 //! Commit `742eb62` wrote those of level 3: `members` has a learner that was never started, and a removed member.
 
 use anyhow::{Context, Result};
-use mechi_harness::command;
 use mechi_harness::process::Server;
+use mechi_harness::{command, oracle};
 use std::path::Path;
+use std::process::Command;
 
 /// A data directory.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +59,8 @@ pub const DOWNGRADED: Released =
 pub const SECOND: Released =
     Released { archive: "released-22d1609.tar.xz", name: "full", revision: 160, hash: 3_332_949_993 };
 
-/// A directory of feature level 6, after `--force-new-cluster`. Its snapshot has a predecessor, and its log a guarded removal.
+/// A directory of feature level 6, after `--force-new-cluster`. Its snapshot has a predecessor, and its log a guarded
+/// removal.
 pub const RECOVERED: Released =
     Released { archive: "level-6-145c74b.tar.xz", name: "recovered", revision: 1_000_000_004, hash: 3_150_805_221 };
 
@@ -160,4 +162,15 @@ impl Released {
         self.unpack(&server.data_dir()).expect("the archive has the directory");
         server
     }
+}
+
+/// Kills a member of this version if it runs, takes its directory back, and starts the last `release` on that.
+///
+/// - Panics: the downgrade fails.
+pub fn go_back(member: &mut Server, release: &Path) {
+    if member.pid().is_some() {
+        member.must_kill();
+    }
+    command::output(Command::new(oracle::mechi()).arg("downgrade").args(member.arguments())).ok();
+    member.swap(release);
 }

@@ -8,7 +8,7 @@ use mechi_core::store::checkpoint::{Checkpoint, Scan};
 use mechi_core::store::tally::Tally;
 use mechi_core::types::record::{Fields, Record};
 use mechi_server::storage::disk::RealDisk;
-use mechi_server::storage::recovery::{SNAP_DIR, folder::STORE_DIR};
+use mechi_server::storage::recovery::folder::STORE_DIR;
 use mechi_server::storage::store::SledStore;
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use std::path::Path;
 ///
 /// - Errors: there is no checkpoint, or no such key.
 pub fn change_value(data_dir: &Path, key: &[u8], value: &[u8]) -> Result<()> {
-    let store = SledStore::new(RealDisk::new(data_dir), STORE_DIR, SNAP_DIR);
+    let store = SledStore::new(RealDisk::new(data_dir), STORE_DIR);
     let mut checkpoint = Checkpoint::load(&store)?.context("the database has a checkpoint")?;
     checkpoint.read_keys(&store, &mut |_| Ok(()))?;
     let (mut entries, mut scan) = (Vec::new(), Scan::default());

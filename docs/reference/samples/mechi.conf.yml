@@ -224,7 +224,7 @@ memory-limit:
 # Age of a change at which it is flushed to sled; 0s and values above 5s mean 5s.
 store-flush-interval: 0s
 
-# Minimum size of the WAL before a snapshot is taken; also caps the lag above which a member is sent a snapshot.
+# Growth of the WAL after which a checkpoint trims it; also caps the lag above which a member is sent a snapshot.
 snapshot-log-bytes: 64MiB
 
 # Time within which every file is read again to find damage; new and changed files are read at once.

@@ -22,13 +22,14 @@ pub(super) const STARTS_WITHIN: Duration = Duration::from_secs(10);
 /// which a member may cut off (docs/reference/formats.md).
 const TORN_TAIL_BYTES: u64 = 256 << 10;
 
-/// The name prefix of the folders that hold a member's sled database, its "working store".
+/// The name prefix of the folders that hold a member's sled database.
 const STORE_PREFIX: &str = "store-";
 
 /// The files that are damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Wal,
+    /// The files of the database's checkpoint.
     Snapshot,
     Store,
 }
@@ -70,7 +71,7 @@ impl Part {
     fn contains(self, path: &Path) -> bool {
         match self {
             Self::Wal => path.starts_with("wal") && has_extension(path, "wal"),
-            Self::Snapshot => path.starts_with("snap"),
+            Self::Snapshot => Self::Store.contains(path) && file_name(path).starts_with("checkpoint"),
             Self::Store => path.to_string_lossy().starts_with(STORE_PREFIX),
         }
     }
@@ -81,8 +82,7 @@ struct Harm {
     fault: &'static str,
     /// Whether any byte has changed.
     has_changed_files: bool,
-    /// Whether only the working store is affected. The member must then rebuild the store, and must not refuse to
-    /// start.
+    /// Whether only the database is affected. The member must then get it from the others, if they can serve.
     affects_only_store: bool,
 }
 
@@ -95,7 +95,8 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
 
     // A member that is stopped every few seconds may never finish its first snapshot, so skip this fault until the
     // member has a snapshot.
-    if part == Part::Snapshot && !ctx.has_concurrent_faults && !has_snapshot(&data_dir) {
+    if part == Part::Snapshot && !ctx.has_concurrent_faults && part.files(&data_dir).is_ok_and(|files| files.is_empty())
+    {
         ctx.sleep(100..200).await;
         return Ok(());
     }
@@ -112,12 +113,8 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     let damaged = damage_some(&targets, &data_dir, &mut ctx.rng)?;
     ctx.record(&format!("{fault}-done"), Edn::Vector(damaged.descriptions));
 
-    let harm = Harm { fault, has_changed_files: damaged.has_changed_files, affects_only_store: part == Part::Store };
+    let harm = Harm { fault, has_changed_files: damaged.has_changed_files, affects_only_store: part != Part::Wal };
     restart(ctx, member, &backup, harm).await
-}
-
-fn has_snapshot(data_dir: &Path) -> bool {
-    list(&data_dir.join("member/snap")).is_ok_and(|paths| paths.iter().any(|path| has_extension(path, "snap")))
 }
 
 fn has_extension(path: &Path, extension: &str) -> bool {
@@ -172,7 +169,7 @@ fn damage_some(targets: &[Target], data_dir: &Path, rng: &mut Rng) -> Result<Dam
     Ok(damaged)
 }
 
-/// Kills a member, removes its working store, and starts it again.
+/// Kills a member, removes its database, and starts it again.
 pub(super) async fn remove_store(ctx: &mut Context<'_>) -> Result<()> {
     let cluster = ctx.cluster;
     let member = ctx.random_victim();
@@ -211,8 +208,8 @@ async fn restart(ctx: &mut Context<'_>, member: usize, backup: &Backup<'_>, harm
         Outcome::Serves => {}
         Outcome::Ended(status) => {
             ctx.record_text(&format!("{fault}-refused"), member, &ctx.last_log_line(member));
-            if affects_only_store {
-                cluster.violation(member, &format!("does not start without its working store: {status}"));
+            if affects_only_store && !ctx.has_concurrent_faults && cluster.members.len() > 2 {
+                cluster.violation(member, &format!("does not get its database from its peers: {status}"));
             } else if has_changed_files {
                 ctx.record_effect(format!("{name} refused damaged files ({fault})"));
             } else {
@@ -238,7 +235,7 @@ mod tests {
     #[test]
     fn each_part_has_its_own_files() {
         let home = tempfile::tempdir().expect("a folder");
-        let all = ["wal/01.wal", "wal/02.free", "snap/7.snap", "snap/7-0.chunk", "store-abc/db", "identity"];
+        let all = ["wal/01.wal", "wal/02.free", "store-abc/checkpoint", "store-abc/db", "identity"];
         for path in all.map(|path| home.path().join("member").join(path)) {
             std::fs::create_dir_all(path.parent().expect("has one")).expect("is made");
             std::fs::write(path, "something").expect("writes");
@@ -248,8 +245,8 @@ mod tests {
             files.iter().map(|file| file_name(&file.path)).collect::<Vec<_>>()
         };
         assert_eq!(names(Part::Wal), ["01.wal"]);
-        assert_eq!(names(Part::Snapshot), ["7-0.chunk", "7.snap"]);
-        assert_eq!(names(Part::Store), ["db"]);
+        assert_eq!(names(Part::Snapshot), ["checkpoint"]);
+        assert_eq!(names(Part::Store), ["checkpoint", "db"]);
         super::super::data_dir::remove_content(home.path()).expect("removes");
         assert!(home.path().exists() && files_below(home.path()).expect("lists").is_empty());
     }

@@ -19,7 +19,7 @@ const FILLER: &str = "filler";
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The messages that a member logs when it discards its database: the first during its start, the second while it runs.
-const DISCARD_MESSAGES: [&str; 2] = ["the database is rebuilt", "the sled database is lost"];
+const DISCARD_MESSAGES: [&str; 2] = ["the database is rebuilt", "the sled database has failed"];
 
 const DISARM_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -141,7 +141,7 @@ impl Nemesis {
             Self::DiskSlow => "each fsync takes 50 ms to 2 s",
             Self::FsyncError => "an fsync fails with EIO",
             Self::CorruptWal => "flipped bits, wrong pages and truncations in a stopped member's log",
-            Self::CorruptSnapshot => "the same in its snapshots",
+            Self::CorruptSnapshot => "the same in its database's checkpoint",
             Self::CorruptStore => "the same in its working store",
             Self::EngineLost => "a stopped member loses its working store",
             Self::Wipe => "a member starts with an empty directory, then gets its own back",

@@ -389,7 +389,7 @@ pub const WAL_RESERVE_SEGMENTS: usize = 2;
 /// Trimmed log segments kept beyond the reserve to be written again; more are removed.
 pub const WAL_RECYCLED_SEGMENTS: usize = 1;
 
-/// The disk space used in addition to snapshots and log, in segments: the reserve, a recycled one, and the ballast,
+/// The disk space used in addition to database and log, in segments: the reserve, a recycled one, and the ballast,
 /// which is as large as two.
 pub const DISK_OVERHEAD_SEGMENTS: u64 = (WAL_RESERVE_SEGMENTS + WAL_RECYCLED_SEGMENTS) as u64 + 2;
 
@@ -411,8 +411,9 @@ pub const BLOCK_BYTES_MAX: usize = 32 << 10;
 /// Bytes of records at which a generation of a small database is full; then a checkpoint seals it.
 pub const GENERATION_BYTES_MIN: u64 = 32 << 20;
 
-/// In a larger database, a generation is full at the database's live bytes divided by this number.
-pub const GENERATION_FRACTION: u64 = 8;
+/// In a larger database, a generation is full at the database's live bytes divided by this number. That bounds the open
+/// files, and the share of the writes that go to checkpoints, each of which lists all frames.
+pub const GENERATION_FRACTION: u64 = 32;
 
 /// The upper bound on the size at which a generation is full. Sealing a generation reads all of it, and a starting
 /// member may have to replay an equal amount of WAL.
@@ -436,28 +437,8 @@ pub const LZ4_RATIO_MAX: usize = 255;
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses the bound still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
-/// A snapshot is made when the log since the previous snapshot exceeds the size of the live data divided by this
-/// number. Data that compresses well counts with its compressed size.
-pub const SNAPSHOT_LOG_FRACTION: u64 = 2;
-
-/// Data that compresses less than this counts with its plain size. Even random values shrink a little, since their keys
-/// compress, and more snapshots would save little space for their CPU time.
-pub const SNAPSHOT_COMPRESSION_RATIO_MIN: u64 = 2;
-
-/// Data that compresses better than this gets no more frequent snapshots, since their CPU time depends on the
-/// uncompressed size.
-pub const SNAPSHOT_COMPRESSION_RATIO_MAX: u64 = 4;
-
-/// Bytes of log below which no snapshot is made, however small the data, unless `--snapshot-log-bytes` says otherwise.
-pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;
-
-/// The older of the two snapshots is always kept while snapshots and log together take at most this many bytes.
-pub const SNAPSHOT_OLDER_BYTES: u64 = SNAPSHOT_LOG_BYTES_MIN * 5 / 2;
-
-/// The disk space that snapshots and log may take, relative to the live bytes (7/2, or 3.5 times). Beyond this, the
-/// older snapshot is removed. The goal is four times at most; the difference allows for the log's growth while a
-/// snapshot is built.
-pub const SNAPSHOT_DISK_LIVE_RATIO: (u64, u64) = (7, 2);
+/// Bytes of WAL after which a checkpoint is due, unless `--snapshot-log-bytes` says otherwise.
+pub const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 
 // Flushes, sweeps and eviction.
 
@@ -513,11 +494,12 @@ pub const DISK_LIVE_MULTIPLE: u64 = 7;
 /// Like [`DISK_LIVE_MULTIPLE`], for the WAL alone, which may have a disk of its own.
 pub const WAL_LIVE_MULTIPLE: u64 = 2;
 
-/// How many copies of an entry's data may end up on disk: in the WAL, in the database, and in the next snapshot.
+/// How many copies of an entry's data may end up on disk: in the WAL, in the database, and in the room for a second
+/// one.
 pub const DISK_COPIES: u64 = 3;
 
-/// The live data that fits on a disk, in sixteenths of the disk's size. Even at their smallest, the files take 3.2
-/// times the data: for the database, a snapshot, and the next snapshot. Further growth is refused for lack of space.
+/// The live data that fits on a disk, in sixteenths of the disk's size. The database, the room for a second
+/// one and the WAL may take 3.2 times the data.
 pub const DISK_DATA_SIXTEENTHS: u64 = 5;
 
 /// Free bytes that a write to the database needs in addition to its records. With fewer, the write waits, since sled

@@ -58,12 +58,13 @@ use crate::config::backup::{Backups, Location};
 use crate::keeper::Keeper;
 use crate::pipeline::driver::DriverHandle;
 use crate::storage::disk::RealDisk;
-use crate::storage::pinned_files::Pins;
+use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use anyhow::{Context, Result};
 use limits::{ROUND_MAX, STOP_MAX, TAP_BYTES_MAX};
 use mechi_core::apply::state::State;
 use mechi_core::effect::RoleKind;
+use mechi_core::outcome::Fatal;
 use mechi_core::types::entry::Entry;
 use mechi_proto::mechi::v1::BackupPlace;
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -160,8 +161,10 @@ pub struct Source {
     pub driver: DriverHandle,
     /// Makes snapshots.
     pub keeper: Arc<Keeper>,
-    /// Keeps the files of a snapshot while it is copied.
-    pub pins: Arc<Pins>,
+    /// The database from which full copies are streamed.
+    pub database: Arc<Database>,
+    /// Handles a failure to read that database.
+    pub on_read_error: Arc<dyn Fn(&Fatal) + Send + Sync>,
     /// The data directory.
     pub disk: RealDisk,
     /// The metrics.

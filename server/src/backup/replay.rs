@@ -14,7 +14,7 @@ use super::history::Recorder;
 use super::layout::Point;
 use super::limits::REPLAY_VALUES_BYTES_MAX;
 use super::scratch_store::Scratch;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use mechi_bulk::give_way;
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
@@ -22,6 +22,7 @@ use mechi_core::command;
 use mechi_core::flush::{evict_all, flush_all};
 use mechi_core::limits::SLICE_KEYS_MAX;
 use mechi_core::outcome::Fatal;
+use mechi_core::recovery::restore::{self, Filling};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::{Checkpoint, Scan};
@@ -114,7 +115,7 @@ impl Replay {
     ) -> Result<Self> {
         let scratch = Scratch::new(budget.folder.clone(), budget.spare_bytes);
         let sizes = Sizes::default();
-        let mut catalog = Catalog::new(sizes);
+        let mut filling = Filling::new(sizes);
 
         // Copy the records to the scratch files, unless their index would not fit into memory.
         let mut index_bytes = manifest.tally.records.saturating_mul(INDEX_BYTES_PER_RECORD);
@@ -125,16 +126,13 @@ impl Replay {
 
             for slice in records.chunks(APPEND_RECORDS) {
                 give_way();
-                catalog.append(&scratch, slice).map_err(classify)?;
+                filling.add(&scratch, slice).map_err(classify)?;
             }
         }
 
         // Commit them as a checkpoint, and recover from that as a member does.
-        let written = catalog.checkpoint(&scratch, manifest.meta.clone(), manifest.tally).map_err(classify)?;
-        written.commit(&scratch).map_err(classify)?;
-        drop(written);
-        let checkpoint = Checkpoint::load(&scratch).map_err(classify)?.context("the checkpoint has vanished")?;
-        let (state, catalog) = mechi_core::recovery::restore::restore(&scratch, checkpoint, sizes).map_err(classify)?;
+        filling.commit(&scratch, manifest.meta.clone(), Some(manifest.tally)).map_err(classify)?;
+        let (state, catalog) = restore::reload(&scratch, sizes).map_err(classify)?;
 
         Ok(Self {
             unevictable_bytes: state.mvcc.resident_bytes(),

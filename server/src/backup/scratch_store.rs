@@ -6,13 +6,11 @@
 use super::directory::check_room;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Store;
-use mechi_core::store::entry::Entry;
-use mechi_core::types::Revision;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -100,9 +98,5 @@ impl Store for Scratch {
     fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal> {
         self.checkpoint.replace(Some(bytes.to_vec()));
         Ok(())
-    }
-
-    fn salvage(&self, _: RangeInclusive<Revision>) -> Vec<Entry> {
-        Vec::new()
     }
 }

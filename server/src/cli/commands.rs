@@ -2,7 +2,7 @@
 
 use super::action::Action;
 use super::completion::{member_flags, member_flags_and};
-use super::{backup, certs, completion, config, dump, export, import, join, local, prepare, recover, start};
+use super::{backup, certs, completion, config, downgrade, dump, export, import, join, local, prepare, recover, start};
 use anyhow::Context;
 use clap::{Arg, ArgAction, CommandFactory};
 use std::ffi::OsString;
@@ -20,7 +20,7 @@ pub(super) struct Command {
 }
 
 /// All subcommands, in the order of the usage.
-pub(super) const COMMANDS: [Command; 13] = [
+pub(super) const COMMANDS: [Command; 14] = [
     Command {
         name: "local",
         arguments: "[--members N] [--dir DIR]",
@@ -71,6 +71,13 @@ pub(super) const COMMANDS: [Command; 13] = [
         summary: "Recover from the loss of a majority with one member.",
         syntax: || member_flags_and("new-cluster", ArgAction::SetTrue, "Start a new cluster with this member's data"),
         run: |args| recover::run(&texts(args), &environment()),
+    },
+    Command {
+        name: "downgrade",
+        arguments: "[flags]",
+        summary: "Take the data directory of a stopped member back to 0.4.0.",
+        syntax: member_flags,
+        run: |args| downgrade::run(&texts(args), &environment()),
     },
     Command {
         name: "prepare",

@@ -18,6 +18,8 @@ pub mod backup;
 pub mod prepare;
 pub mod recover;
 
+mod downgrade;
+
 use crate::allocator;
 use crate::telemetry::logs;
 use std::process::ExitCode;

@@ -79,7 +79,7 @@ async fn recover_member(config: &Config, wants_new_cluster: bool) -> Result<Stri
 }
 
 /// Refuses to write files that the member's user could not open.
-fn refuse_other_user(config: &Config) -> Result<()> {
+pub(super) fn refuse_other_user(config: &Config) -> Result<()> {
     let folder = config.data_dir.join("member");
     let owner = folder.metadata().with_context(|| format!("stat {}", folder.display()))?.uid();
     ensure!(

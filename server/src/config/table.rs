@@ -223,7 +223,7 @@ pub static FLAGS: &[Flag] = &[
 
     flag(Mechi, "memory-limit", Bytes, "", Acts, "Memory for values, caches and reads, such as 512MiB or 2GiB; by default derived from the cgroup's limit or the machine's RAM."),
     flag(Mechi, "store-flush-interval", Duration, "0s", Acts, "Age of a change at which it is flushed to sled; 0s and values above 5s mean 5s."),
-    flag(Mechi, "snapshot-log-bytes", Bytes, "64MiB", Acts, "Minimum size of the WAL before a snapshot is taken; also caps the lag above which a member is sent a snapshot."),
+    flag(Mechi, "snapshot-log-bytes", Bytes, "64MiB", Acts, "Growth of the WAL after which a checkpoint trims it; also caps the lag above which a member is sent a snapshot."),
     flag(Mechi, "scrub-period", Duration, "24h0m0s", Acts, "Time within which every file is read again to find damage; new and changed files are read at once."),
     flag(Mechi, "auto-compaction-revision-interval", Duration, "5m0s", Acts, "Time between two automatic compactions by revision."),
     flag(Mechi, "lease-checkpoint-interval", Duration, "5m0s", Acts, "Interval of checkpoints of each lease's remaining TTL; after a restart a lease resumes from the last one."),

@@ -1,4 +1,4 @@
-//! Makes a member's data directory with a first snapshot.
+//! Makes a member's data directory with a first checkpoint.
 //!
 //! Everything is written to a temporary folder that is renamed at the end, so a data directory holds either a complete
 //! member or none. A separate `--wal-dir` is the exception: it is written in place, and the next attempt removes what
@@ -8,11 +8,13 @@ use super::database::Content;
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
-use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, folder, founders, wal_pair, wal_tag};
+use crate::storage::recovery::{LOCK, WAL_DIR, folder, founders, wal_pair, wal_tag};
+use crate::storage::store::SledStore;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk};
-use mechi_core::snapshot::build::Builder;
+use mechi_core::recovery::restore::Filling;
+use mechi_core::store::catalog::Sizes;
 use mechi_core::types::entry::HardState;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
@@ -131,16 +133,15 @@ impl Place {
         if let Some(log) = &self.wal_dir {
             folder::ensure(&disk, log, "the WAL's directory")?;
         }
-        for path in ["member", SNAP_DIR] {
-            disk::ensure_dir(&disk, path).with_context(|| format!("create {path}"))?;
-        }
+        disk::ensure_dir(&disk, "member").context("create member")?;
 
-        let mut builder = Builder::new(disk.clone(), SNAP_DIR, identity.member_id, state.clone(), None);
-        content.changes(|entries| Ok(builder.add(entries)?))?;
-        builder.end()?;
-        let manifest = builder.finish()?;
+        let store = SledStore::new(disk.clone(), folder::STORE_DIR);
+        let mut filling = Filling::new(Sizes::default());
+        content.changes(|entries| Ok(filling.add(&store, &entries)?))?;
+        filling.commit(&store, state.clone(), None)?;
+        store.close()?;
 
-        begin(&disk, identity, &state.members, Some((manifest.index(), manifest.term())), manifest.term())
+        begin(&disk, identity, &state.members, Some((state.applied_index, state.applied_term)), state.applied_term)
     }
 }
 
@@ -175,7 +176,7 @@ fn remove_wal_files(wal: &RealDisk, wanted: impl Fn(&str) -> bool) -> Result<()>
 }
 
 /// Writes the WAL, the list of founders and finally the identity of a new member. `base` is the last entry in the
-/// member's snapshot, if it has one.
+/// member's first state, if it has one.
 pub fn begin(
     disk: &RealDisk,
     identity: &Identity,

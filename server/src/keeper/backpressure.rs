@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 #[derive(Default)]
 pub(super) struct Backpressure {
-    /// The last entry of the newest snapshot.
-    pub(super) snapshot_index: AtomicU64,
+    /// The last entry of the checkpoint.
+    pub(super) checkpoint_index: AtomicU64,
     /// Apply waits while the records in memory exceed this many bytes.
     pub(super) ceiling: AtomicU64,
     /// Whether the keeper is unable to free memory at the moment. If so, apply does not wait.
@@ -21,9 +21,9 @@ pub(super) struct Backpressure {
     pub(super) is_flush_requested: AtomicBool,
     /// Whether the keeper has no work, and must be woken when entries are applied.
     pub(super) is_resting: AtomicBool,
-    /// Whether a peer needs a snapshot. This is a flag rather than a request, because a full queue would drop the
+    /// Whether a peer needs a checkpoint. This is a flag rather than a request, because a full queue would drop the
     /// request.
-    pub(super) peer_needs_snapshot: Mutex<bool>,
+    pub(super) peer_needs_checkpoint: Mutex<bool>,
 }
 
 impl Backpressure {

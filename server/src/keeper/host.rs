@@ -6,8 +6,6 @@ use crate::pipeline::driver::DriverHandle;
 use crate::pipeline::wal_stage::WalHandle;
 use crate::storage::damage;
 use crate::storage::disk::RealDisk;
-use crate::storage::pinned_files::Pins;
-use crate::storage::recovery::identity;
 use crate::storage::space::Space;
 use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
@@ -16,7 +14,6 @@ use mechi_core::input::Input;
 use mechi_core::keeper::{Event, FreeSpace, Host};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::Store;
 use mechi_core::store::catalog::Catalog;
 use mechi_core::types::Index;
@@ -43,35 +40,14 @@ pub struct Hooks {
     pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
     /// Frees disk space by shrinking the ballast or deleting expendable files.
     pub space: Arc<Space>,
-    /// The WAL, which is trimmed once a snapshot covers it.
+    /// The WAL, which is trimmed once a checkpoint covers it.
     pub wal: WalHandle,
     /// The driver, which offers snapshots to members that lag.
     pub driver: DriverHandle,
-    /// Files of snapshots that another member is fetching; they must stay.
-    pub pins: Arc<Pins>,
     /// Counts and times the work.
     pub metrics: Arc<Metrics>,
     /// The origin of the keeper's clock.
     pub started: Instant,
-}
-
-impl Hooks {
-    /// Tells the WAL and the driver of a durable snapshot, and lets the WAL drop the entries below `trim`.
-    fn announce_snapshot(&self, manifest: &Manifest, trim: Index) {
-        let index = manifest.index();
-        let term = manifest.term();
-        assert!(trim <= index + 1, "the WAL keeps every entry after the newest snapshot");
-        tracing::info!(index, bytes = manifest.bytes(), trim, "saved snapshot");
-
-        self.wal.snapshot(index, term);
-        self.trim(trim);
-        self.driver.feed(Input::SnapshotMade { index, term });
-    }
-
-    fn trim(&self, index: Index) {
-        self.wal.trim(index);
-        self.driver.feed(Input::Trimmed(index));
-    }
 }
 
 impl Host for Hooks {
@@ -135,18 +111,6 @@ impl Host for Hooks {
         self.space.delete_evidence();
     }
 
-    fn may_have_deleted_snapshots(&self) -> bool {
-        self.space.has_deleted_files()
-    }
-
-    fn is_pinned(&self, name: &str) -> bool {
-        self.pins.is_pinned(name)
-    }
-
-    fn proves_damage(&self, error: &Fatal) -> bool {
-        damage::is_evidence(error)
-    }
-
     fn report(&self, event: Event<'_>) {
         let Metrics { disk, mvcc, mechi, .. } = &*self.metrics;
         let millis = |time: Duration| time.as_secs_f64() * 1e3;
@@ -170,18 +134,18 @@ impl Host for Hooks {
                 tracing::info!("compact-revision" = compacted, "finished scheduled compaction");
                 failpoint!(if took.is_some(), "compact_after_finish");
             }
-            Event::SnapshotBegins => {
-                failpoint!("snap_before_write");
-            }
-            Event::SnapshotDurable { manifest, took, commit } => {
+            Event::Checkpointed { index, term, took } => {
                 disk.backend_snapshot_duration_seconds.observe(took.as_secs_f64());
-                disk.snap_fsync_duration_seconds.observe(commit.as_secs_f64());
-                identity::mark_level(&self.disk, manifest.meta.feature_level);
+                disk.snap_fsync_duration_seconds.observe(took.as_secs_f64());
+                tracing::info!(index, "saved snapshot");
+                failpoint!("ckpt_before_trim");
+                self.wal.snapshot(index, term);
+                self.driver.feed(Input::SnapshotMade { index, term });
             }
-            Event::SnapshotMade { manifest, trim } => self.announce_snapshot(manifest, trim),
-            Event::Trim(index) => self.trim(index),
-            Event::DiskFull(error) => tracing::warn!(%error, "no snapshot: the disk is full"),
-            Event::RepairFailed(error) => tracing::error!(%error, "damaged files cannot be repaired yet"),
+            Event::Trim(index) => {
+                self.wal.trim(index);
+                self.driver.feed(Input::Trimmed(index));
+            }
             Event::Damaged(found) => damage::report(&self.metrics, found),
             Event::Unrepairable(file, error) => tracing::error!(file, %error, "a damaged file cannot be repaired yet"),
             Event::Repaired(file) => tracing::info!(file, "repaired a damaged file"),

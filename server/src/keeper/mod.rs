@@ -1,7 +1,7 @@
-//! The thread that runs the core's keeper (flushes, eviction, snapshots, sweeps and merges) and the scrubber, and the
+//! The thread that runs the core's keeper (flushes, eviction, checkpoints, sweeps and merges) and the scrubber, and the
 //! handle by which other threads ask it for work.
 //!
-//! One thread does all this work in short steps, so the scrubber never reads a snapshot or a generation that is being
+//! One thread does all this work in short steps, so the scrubber never reads a generation that is being
 //! replaced. If the thread fails, it reports that through [`Hooks::fatal`] and releases all callers. The handle's
 //! methods therefore return no errors.
 
@@ -21,7 +21,6 @@ use backpressure::Backpressure;
 use mechi_core::apply::state::State;
 use mechi_core::keeper::{Files, MemoryBudget, Policy};
 use mechi_core::limits::FLUSH_BYTES;
-use mechi_core::snapshot::manifest::Manifest;
 use parking_lot::{Mutex, RwLock};
 use scrubbing::Scrubber;
 use std::sync::Arc;
@@ -31,12 +30,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use worker::{Request, Worker};
 
-/// The keeper's folders and limits.
+/// The keeper's limits.
 pub struct KeeperConfig {
-    /// The snapshots' folder in the data directory.
-    pub snapshots: String,
-    /// This member.
-    pub member: u64,
     /// The maximum total size of sled's caches.
     pub cache_bytes: u64,
     /// When work is due.
@@ -63,14 +58,13 @@ struct Replayed {
 }
 
 impl Keeper {
-    /// Starts the thread; `snapshots` are the verified ones, oldest first.
+    /// Starts the thread.
     ///
     /// # Errors
     ///
     /// The operating system cannot create the thread.
-    pub fn start(config: KeeperConfig, snapshots: Vec<Manifest>, hooks: Hooks) -> std::io::Result<Self> {
-        let KeeperConfig { snapshots: folder, member, cache_bytes, policy, scrub_period } = config;
-        debug_assert!(snapshots.is_sorted_by_key(Manifest::index), "the keeper deletes snapshots from the front");
+    pub fn start(config: KeeperConfig, hooks: Hooks) -> std::io::Result<Self> {
+        let KeeperConfig { cache_bytes, policy, scrub_period } = config;
 
         let disk = hooks.disk.clone();
         let state = hooks.state.clone();
@@ -79,11 +73,11 @@ impl Keeper {
             Replayed { revision: mvcc.revision(), unflushed_bytes: mvcc.unflushed_bytes() }
         };
 
-        let files = Files { disk: disk.clone(), snapshots: folder, store: hooks.database.store.dir().into(), member };
-        let keeper = mechi_core::keeper::Keeper::new(files, policy, snapshots);
+        let files = Files { disk: disk.clone(), store: hooks.database.store.dir().into() };
+        let keeper = mechi_core::keeper::Keeper::new(files, policy, &hooks.database.catalog.read());
         let backpressure = Arc::new(Backpressure {
             ceiling: policy.budget.ceiling().into(),
-            snapshot_index: keeper.snapshot_index().into(),
+            checkpoint_index: keeper.checkpoint_index().into(),
             ..Backpressure::default()
         });
 
@@ -102,7 +96,7 @@ impl Keeper {
             self.wake();
         }
 
-        // Measure the memory here instead of relying on the keeper, which may be busy with a snapshot while memory
+        // Measure the memory here instead of relying on the keeper, which may be busy with a seal while memory
         // fills up.
         let mut cannot_evict = self.backpressure.cannot_evict.lock();
         while !*cannot_evict && !self.has_room(&self.state.read()) {
@@ -123,9 +117,9 @@ impl Keeper {
             && mvcc.unflushed_bytes() <= UNFLUSHED_BYTES_MAX + allowance
     }
 
-    /// The last entry of the newest snapshot.
-    pub fn snapshot_index(&self) -> u64 {
-        self.backpressure.snapshot_index.load(Relaxed)
+    /// The last entry of the checkpoint.
+    pub fn checkpoint_index(&self) -> u64 {
+        self.backpressure.checkpoint_index.load(Relaxed)
     }
 
     /// Tells the keeper that entries were applied. This wakes it only if it was resting, or if one of the entries was a
@@ -147,17 +141,14 @@ impl Keeper {
         self.requests.try_send(Request::Resize(MemoryBudget { limit })).is_ok()
     }
 
-    /// Makes a snapshot of all changes applied so far; returns once it is durable, or has failed on a full disk.
-    pub fn snapshot(&self) {
-        self.request(Request::Snapshot);
+    /// Makes a checkpoint of all changes applied so far; returns once it is durable, or has failed on a full disk.
+    pub fn checkpoint(&self) {
+        self.request(Request::Checkpoint);
     }
 
-    /// Asks for a snapshot that a peer needs, without waiting for it.
-    ///
-    /// The keeper retries until it succeeds. It cannot rely on the next regular snapshot: if writes need that peer for
-    /// a quorum, the WAL stops growing, and no snapshot becomes due.
-    pub fn want_snapshot(&self) {
-        *self.backpressure.peer_needs_snapshot.lock() = true;
+    /// Asks for a checkpoint that a peer needs, without waiting for it. The keeper retries until it succeeds.
+    pub fn want_checkpoint(&self) {
+        *self.backpressure.peer_needs_checkpoint.lock() = true;
         self.wake();
     }
 
@@ -176,11 +167,6 @@ impl Keeper {
         if let Some(file) = SmallFile::remember(&self.disk, path) {
             let _ = self.requests.send(Request::Guard(file));
         }
-    }
-
-    /// Checks the snapshot file with this name. If it is damaged, waits until its repair has succeeded or failed.
-    pub fn repair(&self, name: &str) {
-        self.request(|done| Request::Repair { name: name.to_owned(), done });
     }
 
     /// Writes a last checkpoint, and ends the thread. Returns the checkpoint's index, or `None` if none was written.

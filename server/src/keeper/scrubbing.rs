@@ -1,28 +1,27 @@
-//! The scrubber keeps rereading all files at a limited rate, so that damage is found while another file still contains
-//! the data. Each pass checks all small files, and the large files that are due according to the [`Ledger`].
+//! The scrubber keeps rereading all files at a limited rate, so that damage is found while it can still be
+//! repaired. Each pass checks all small files, and the large files that are due according to the [`Ledger`].
 //!
 //! A pass is a queue of short steps, each followed by a pause in proportion to the bytes that it has read. A step that
 //! has more to do, or waits for the WAL's thread, puts its continuation at the front of the queue.
 //!
-//! The scrubber runs on the keeper's thread, so no snapshot is replaced while it reads. But the WAL's thread may trim a
-//! segment at any time. So when a segment fails its check, the scrubber asks that thread whether the segment is damaged
-//! or was just trimmed.
+//! The scrubber runs on the keeper's thread, so no generation is removed while it reads. But the WAL's thread may trim
+//! a segment at any time. So when a segment fails its check, the scrubber asks that thread whether the segment is
+//! damaged or was just trimmed.
 
 use super::scrub_ledger::Ledger;
 use super::worker::{POLL_INTERVAL, Worker};
 use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_REST_SPEEDUP, SCRUB_STEP_BYTES_MIN};
 use crate::pipeline::wal_stage::{Retired, Survey};
 use crate::storage::damage::is_evidence;
-use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
+use crate::storage::layout::{MEMBER_DIR, WAL_DIR};
 use crate::storage::recovery::small_files::SmallFile;
-use crate::storage::recovery::{Audit, identity, replace};
+use crate::storage::recovery::{Audit, free_space, replace};
 use crate::storage::store::{Checked, Database};
+use mechi_core::disk::Damage;
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::keeper::{Host, Pause};
 use mechi_core::limits::{FILE_PIECE_BYTES, STORE_SPARE_BYTES};
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::Damage;
-use mechi_core::snapshot::chunk::Chunk;
 use mechi_core::store::Store;
 use mechi_core::wal::SegmentCheck;
 use mechi_core::wal::inspect::VOUCHED;
@@ -77,8 +76,6 @@ struct FolderId {
 /// The steps of a pass, in their order.
 enum Step {
     Small(SmallFile),
-    Manifest(String),
-    Chunk(Chunk),
     /// Asks the WAL's thread which segments it has.
     AskForSegments,
     AwaitSegments(Receiver<Survey>),
@@ -100,25 +97,19 @@ enum Step {
 }
 
 impl Worker {
-    /// Switches the scrubber on, and reports the damage that the start has found.
-    pub(super) fn begin_scrubbing(&mut self, audit: Audit) {
+    /// Switches the scrubber on, reports the damage that the start has repaired, and removes what it has replaced.
+    pub(super) fn begin_scrubbing(&mut self, audit: Audit) -> Result<(), Fatal> {
         self.scrubber.small_files.extend(audit.small_files);
 
         // Failing to identify the folder is fatal, because the member would then notice neither damage nor a move of
         // the folder.
-        match self.member_folder().map_err(disk::fatal("stat the member's directory")) {
-            Ok(folder) => self.scrubber.folder = Some(folder),
-            Err(error) => return (self.hooks.fatal)(&error),
-        }
+        self.scrubber.folder = Some(self.member_folder().map_err(disk::fatal("stat the member's directory"))?);
         self.scrubber.pause.begin(self.hooks.now(), SCRUB_PAUSE);
 
         for damage in audit.repaired {
             self.keeper.rewritten(&self.hooks, &damage, Ok(()));
         }
-        for damage in audit.snapshots {
-            let any_index = 0;
-            self.keeper.plan_snapshot_repair(&self.hooks, damage, any_index);
-        }
+        free_space::tidy(&self.hooks.disk)
     }
 
     /// Does one step, unless it is too early. While apply waits for memory, the pauses are longer.
@@ -156,33 +147,9 @@ impl Worker {
         self.scrubber.ledger.begin_pass();
 
         self.scrubber.steps.extend(self.scrubber.small_files.iter().cloned().map(Step::Small));
-        self.plan_snapshots(now);
         self.scrubber.steps.extend([Step::AskForSegments, Step::Checkpoint]);
         self.plan_generations(now);
         self.scrubber.steps.push_back(Step::End);
-    }
-
-    fn plan_snapshots(&mut self, now: Duration) {
-        let Scrubber { steps, ledger, .. } = &mut self.scrubber;
-
-        // Snapshots share chunks, and a pass reads each of them once.
-        let mut planned = BTreeSet::new();
-        let mut is_due = |name: String| {
-            let path = self.hooks.disk.resolve(&join(SNAP_DIR, &name));
-            // Snapshot files never grow, so the ledger does not need their size.
-            planned.insert(name) && ledger.is_due(path, 0, now)
-        };
-
-        for manifest in self.keeper.snapshots().iter().rev() {
-            if is_due(manifest.name()) {
-                steps.push_back(Step::Manifest(manifest.name()));
-            }
-            for chunk in &manifest.chunks {
-                if is_due(chunk.name()) {
-                    steps.push_back(Step::Chunk(*chunk));
-                }
-            }
-        }
     }
 
     fn plan_generations(&mut self, now: Duration) {
@@ -210,17 +177,6 @@ impl Worker {
     fn scrub(&mut self, step: Step) -> Result<u64, Fatal> {
         match step {
             Step::Small(file) => self.scrub_small(&file),
-            Step::Manifest(name) => {
-                if !self.keeper.check_manifest(&self.hooks, &name) {
-                    self.distrust(&join(SNAP_DIR, &name));
-                }
-            }
-            Step::Chunk(chunk) => {
-                if !self.keeper.check_chunk(&self.hooks, &chunk) {
-                    self.distrust(&join(SNAP_DIR, &chunk.name()));
-                }
-                return Ok(chunk.file_bytes.into());
-            }
             Step::AskForSegments => self.ask_for_segments(),
             Step::AwaitSegments(response) => self.poll_survey(response),
             Step::UncacheSegment(check) => {
@@ -259,14 +215,6 @@ impl Worker {
 
         self.keeper.ensure_folder(disk::parent(&file.path));
         let written = file.rewrite(&self.hooks.disk);
-        // A rewrite stores the identity with the oldest format number, so set the number for the current feature level
-        // again.
-        if file.path == identity::PATH
-            && let Some(newest) = self.keeper.snapshots().last()
-        {
-            identity::mark_level(&self.hooks.disk, newest.meta.feature_level);
-        }
-
         self.keeper.rewritten(&self.hooks, &Damage { path: file.path.clone(), error }, written);
     }
 
@@ -383,7 +331,7 @@ impl Worker {
 
     fn plan_segments(&mut self, segments: Vec<SegmentCheck>) {
         // Each step goes to the front of the queue, so the newest segment is checked first. It matters most, because
-        // its entries are the least likely to be in a snapshot.
+        // its entries are the least likely to be in a checkpoint.
         for check in segments {
             let path = self.hooks.disk.resolve(&join(WAL_DIR, &check.name()));
             if self.scrubber.ledger.is_due(path, check.bytes_left(), self.hooks.now()) {
@@ -395,7 +343,7 @@ impl Worker {
     /// Checks the next part of a segment. Returns the number of bytes read.
     fn scrub_segment(&mut self, mut check: SegmentCheck) -> u64 {
         let path = join(WAL_DIR, &check.name());
-        if self.keeper.awaits_snapshot(&path) {
+        if self.keeper.awaits_trim(&path) {
             return 0;
         }
 
@@ -421,7 +369,7 @@ impl Worker {
 
     fn poll_retirement(&mut self, damage: Damage, response: Receiver<Retired>) {
         match response.try_recv() {
-            Ok(Retired::NeedsSnapshot(index)) => self.keeper.plan_snapshot_repair(&self.hooks, damage, index),
+            Ok(Retired::NeedsCheckpoint(index)) => self.keeper.plan_trim(&self.hooks, damage, index),
             Ok(Retired::Full(error)) => self.keeper.not_repaired(&self.hooks, &damage, &error),
             Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
             Err(TryRecvError::Empty) => self.scrubber.continue_with(Step::AwaitRetired(damage, response)),

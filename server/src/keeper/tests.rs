@@ -13,17 +13,15 @@ use mechi_core::auth::Caller;
 use mechi_core::command;
 use mechi_core::disk;
 use mechi_core::keeper::{FreeSpace, MemoryBudget};
-use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
+use mechi_core::limits::CHECKPOINT_LOG_BYTES;
 use mechi_core::mvcc::Queue;
-use mechi_core::recovery::restore::{rebuild, restore};
-use mechi_core::snapshot;
+use mechi_core::outcome::Fatal;
+use mechi_core::recovery::restore::restore;
 use mechi_core::store::Values;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
-use mechi_core::store::in_memory::MemStore;
-use mechi_core::store::reader::Stored;
-use mechi_core::types::KeyRange;
 use mechi_core::types::entry::{Entry, EntryKind};
+use mechi_core::types::{KeyRange, Revision};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 use std::path::Path;
@@ -38,12 +36,12 @@ struct Ends {
     full: Arc<AtomicBool>,
     fatal: Arc<Mutex<Option<String>>>,
     wal: WalQueue,
-    /// For each snapshot that was made: its last entry, and the index up to which the WAL was trimmed.
+    /// For each checkpoint that was made: its last entry, and the index up to which the WAL was trimmed.
     made: Mutex<Vec<(u64, u64)>>,
 }
 
 impl Ends {
-    /// Makes the WAL look this many bytes long since any snapshot.
+    /// Makes the WAL look this many bytes long since any checkpoint.
     fn log(&self, bytes: u64) {
         self.wal.publish_gauges(0, u64::MAX, bytes);
     }
@@ -53,7 +51,7 @@ impl Ends {
         for request in self.wal.requests.take() {
             match request {
                 WalRequest::Snapshot { index, .. } => made.push((index, 0)),
-                WalRequest::Trim(index) => made.last_mut().expect("a snapshot comes first").1 = index,
+                WalRequest::Trim(index) => made.last_mut().into_iter().for_each(|(_, trim)| *trim = index),
                 other => panic!("the keeper does not ask for {other:?}"),
             }
         }
@@ -83,7 +81,6 @@ fn hooks(disk: &RealDisk, state: Arc<RwLock<State>>, database: Arc<Database>) ->
         space: Arc::new(Space::new(disk.clone())),
         wal,
         driver,
-        pins: Arc::default(),
         metrics: Arc::new(Metrics::new(&config, 1)),
     };
     (hooks, ends)
@@ -105,14 +102,11 @@ impl Kept {
 
     fn over(dir: TempDir, state: State, catalog: Catalog, policy: Policy) -> Self {
         let disk = RealDisk::new(dir.path());
-        disk::ensure_dir(&disk, "snap").unwrap();
-        let (snapshots, _) = snapshot::list(&disk, "snap").unwrap();
         let (state, database) =
             (Arc::new(RwLock::new(state)), Arc::new(Database { catalog: catalog.into(), store: open(dir.path()) }));
         let (hooks, ends) = hooks(&disk, state.clone(), database.clone());
-        let config =
-            KeeperConfig { snapshots: "snap".into(), member: 1, cache_bytes: 0, policy, scrub_period: Duration::ZERO };
-        let keeper = Keeper::start(config, snapshots, hooks).unwrap();
+        let config = KeeperConfig { cache_bytes: 0, policy, scrub_period: Duration::ZERO };
+        let keeper = Keeper::start(config, hooks).unwrap();
         Self { dir, state, database, keeper, ends }
     }
 
@@ -195,7 +189,7 @@ fn policy(limit: u64, flush_age: Duration) -> Policy {
 }
 
 fn open(dir: &Path) -> SledStore {
-    SledStore::new(RealDisk::new(dir), "store", "snap")
+    SledStore::new(RealDisk::new(dir), "store")
 }
 
 /// Everything that a reader can see now, each value read from memory or store.
@@ -273,19 +267,19 @@ fn a_stop_leaves_a_backlog_to_the_wal_once_its_time_is_over() {
 }
 
 #[test]
-fn a_snapshot_for_a_peer_is_made_once_the_disk_has_room() {
+fn a_checkpoint_for_a_peer_is_made_once_the_disk_has_room() {
     let kept = Kept::new(64 << 20, NEVER);
     kept.put(1, 300);
     kept.ends.full.store(true, Ordering::SeqCst);
-    kept.keeper.want_snapshot();
+    kept.keeper.want_checkpoint();
     kept.keeper.sweep();
     assert_eq!(kept.ends.made(), []);
     kept.ends.full.store(false, Ordering::SeqCst);
-    kept.until("a snapshot", |kept| kept.keeper.snapshot_index() == 1);
+    kept.until("a checkpoint", |kept| kept.keeper.checkpoint_index() == 1);
 }
 
 #[test]
-fn a_snapshot_for_a_peer_is_made_although_the_queue_was_full() {
+fn a_checkpoint_for_a_peer_is_made_although_the_queue_was_full() {
     let kept = Kept::new(64 << 20, NEVER);
     kept.put(1, 300);
     let blocks_the_keeper = kept.state.write();
@@ -293,9 +287,9 @@ fn a_snapshot_for_a_peer_is_made_although_the_queue_was_full() {
     // The keeper takes at most one request before it waits for the lock.
     thread::sleep(Duration::from_millis(100));
     kept.keeper.wake();
-    kept.keeper.want_snapshot();
+    kept.keeper.want_checkpoint();
     drop(blocks_the_keeper);
-    kept.until("a snapshot", |kept| kept.keeper.snapshot_index() == 1);
+    kept.until("a checkpoint", |kept| kept.keeper.checkpoint_index() == 1);
 }
 
 #[test]
@@ -376,11 +370,11 @@ fn compacted_revisions_leave_the_disk_once_no_view_needs_them() {
     assert_eq!(kept.restarted(0, |_| {}).shown(), whole);
 }
 
-/// Restarts with a flipped bit in a value that the database and a snapshot have. Also returns the right data.
+/// Restarts with a flipped bit in a value. Also returns the right data.
 fn with_flipped_bit(has_parity: bool) -> (Kept, Vec<String>) {
     let kept = Kept::new(64 << 20, NEVER);
     (0..100).for_each(|key| kept.put(key, 4_000));
-    kept.keeper.snapshot();
+    kept.keeper.checkpoint();
     let whole = kept.shown();
     let kept = kept.restarted(0, |dir| {
         let log = dir.join("store/00000001/db");
@@ -399,7 +393,6 @@ fn with_flipped_bit(has_parity: bool) -> (Kept, Vec<String>) {
 #[test]
 fn a_damaged_value_comes_from_the_parity_and_its_generation_stays() {
     let (kept, whole) = with_flipped_bit(true);
-    std::fs::remove_dir_all(kept.dir.path().join("snap")).unwrap();
     assert_eq!(kept.shown(), whole);
     kept.keeper.sweep();
     assert_eq!(kept.database.store.list().unwrap(), [1]);
@@ -407,64 +400,31 @@ fn a_damaged_value_comes_from_the_parity_and_its_generation_stays() {
 }
 
 #[test]
-fn without_parity_a_damaged_value_comes_from_the_snapshot_and_its_generation_is_replaced() {
-    let (kept, whole) = with_flipped_bit(false);
-    assert_eq!(kept.shown(), whole);
-    kept.until("a merge", |kept| kept.database.store.list().unwrap() == [2]);
-    assert_eq!(kept.restarted(0, |dir| std::fs::remove_dir_all(dir.join("snap")).unwrap()).shown(), whole);
-}
+fn without_parity_a_damaged_value_ends_the_member_and_its_generation_stays() {
+    let (kept, _) = with_flipped_bit(false);
+    let lost = Revision::new(52, 0);
+    assert!(matches!(kept.database.load(lost), Err(Fatal::EngineLost(_))));
 
-/// Makes a snapshot at index 300, and after overwrites, a lease and a compaction another one at 352.
-fn snapshot_twice(kept: &Kept) {
-    (0..300).for_each(|key| kept.put(key, 2_000));
-    kept.keeper.snapshot();
-    (100..150).for_each(|key| kept.put(key, 9_000));
-    kept.propose(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 }));
-    kept.compact();
-    kept.keeper.sweep();
-    kept.keeper.snapshot();
-}
-
-/// Reads the newest snapshot on the disk; panics if any file is damaged.
-fn newest_snapshot(kept: &Kept) -> (RealDisk, Manifest) {
-    let disk = RealDisk::new(kept.dir.path());
-    let (found, damaged) = snapshot::newest_verified(&disk, "snap").unwrap();
-    assert!(damaged.is_empty(), "{damaged:?}");
-    (disk, found.unwrap())
-}
-
-#[test]
-fn a_snapshot_rebuilds_the_state_and_frees_its_predecessor() {
-    let kept = Kept::new(1 << 20, NEVER);
-    snapshot_twice(&kept);
-    let made = kept.ends.made();
-    assert_eq!(made.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [300, 352]);
-    let (disk, found) = newest_snapshot(&kept);
-    assert_eq!(found.index(), 352);
-    // The WAL is never trimmed beyond the oldest snapshot that is kept.
-    let (all, _) = snapshot::list(&disk, "snap").unwrap();
-    assert_eq!(all.first().map(Manifest::index), made.last().map(|(_, trim)| *trim));
-    let store = MemStore::default();
-    let (state, catalog) = rebuild(&store, &disk, "snap", &found, SIZES).unwrap();
-    assert_eq!(shown(&state, &Stored(&catalog, &store)), kept.shown());
-}
-
-#[test]
-fn only_an_idle_member_takes_a_snapshot_for_the_wal_between_its_two_snapshots() {
-    for (idle_after, newest) in [(NEVER, 2), (Duration::ZERO, 3)] {
-        let policy = Policy { idle_after, ..policy(64 << 20, NEVER) };
-        let kept = Kept::over(tempfile::tempdir().unwrap(), State::empty(), Catalog::new(SIZES), policy);
-        // There is too little WAL for a snapshot, but two snapshots are kept, with as much WAL behind each.
-        kept.ends.log(SNAPSHOT_LOG_BYTES_MIN - 1);
-        for key in 0..2 {
-            kept.put(key, 1_000);
-            kept.keeper.snapshot();
-        }
-        kept.put(2, 1_000);
-        // Each call waits for at least one step.
-        (0..20).for_each(|_| kept.keeper.sweep());
-        assert_eq!(kept.keeper.snapshot_index(), newest);
+    // The merge that would replace the generation cannot read the value either.
+    while kept.ends.fatal.lock().is_none() {
+        kept.keeper.sweep();
     }
+    assert!(kept.database.store.list().unwrap().contains(&1));
+    assert_eq!(Checkpoint::load(&kept.database.store).unwrap().unwrap().generations[0].id(), 1);
+}
+
+#[test]
+fn a_long_wal_calls_for_a_checkpoint_which_the_wal_records() {
+    let kept = Kept::new(1 << 20, NEVER);
+    (0..30).for_each(|key| kept.put(key, 2_000));
+    kept.ends.log(CHECKPOINT_LOG_BYTES - 1);
+    kept.keeper.sweep();
+    assert_eq!(kept.keeper.checkpoint_index(), 0);
+
+    kept.ends.log(CHECKPOINT_LOG_BYTES);
+    kept.until("a checkpoint", |kept| kept.keeper.checkpoint_index() == 30);
+    assert_eq!(kept.ends.made().iter().map(|(index, _)| *index).collect::<Vec<_>>(), [30]);
+    assert_eq!(Checkpoint::load(&kept.database.store).unwrap().unwrap().index(), 30);
 }
 
 #[test]
@@ -472,23 +432,11 @@ fn a_failing_store_ends_the_member_and_releases_waiting_callers() {
     let kept = Kept::new(64 << 20, NEVER);
     kept.put(1, 300);
     kept.database.store.close().unwrap();
-    kept.keeper.snapshot();
+    kept.keeper.checkpoint();
     assert!(kept.ends.fatal.lock().is_some(), "the member must hear of it");
-    kept.keeper.snapshot();
+    kept.keeper.checkpoint();
     kept.keeper.wait_for_room(Duration::from_secs(30));
     assert!(kept.keeper.stop().is_none());
-}
-
-#[test]
-fn the_older_snapshot_goes_before_a_third_is_written_if_the_log_behind_it_is_long() {
-    let kept = Kept::new(1 << 30, NEVER);
-    // Only the last two logs together exceed the bound.
-    for (key, log_mib) in [(1, 0), (2, 60), (3, 110)] {
-        kept.ends.log(log_mib << 20);
-        kept.put(key, 10);
-        kept.keeper.snapshot();
-    }
-    assert_eq!(kept.ends.made()[1], (2, 2), "the log is trimmed up to the second snapshot before the third exists");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The keeper's thread: takes requests, steps the core's keeper and the scrubber, and answers callers.
 //!
 //! Each iteration handles at most one request, and does one step of work. A request for long work only records a goal,
-//! and its caller stays blocked until a step reaches that goal. So a single snapshot can satisfy all callers that wait
-//! for one.
+//! and its caller stays blocked until a step reaches that goal. So a single checkpoint can satisfy all callers that
+//! wait for one.
 
 use super::backpressure::Backpressure;
 use super::host::Hooks;
@@ -33,11 +33,10 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Request {
     Wake,
     Resize(MemoryBudget),
-    Snapshot(SyncSender<()>),
+    Checkpoint(SyncSender<()>),
     Sweep(SyncSender<()>),
     Scrub(Audit),
     Guard(SmallFile),
-    Repair { name: String, done: SyncSender<()> },
     Stop(SyncSender<Option<Index>>),
 }
 
@@ -49,28 +48,25 @@ struct Waiter {
 
 #[derive(Clone, Copy)]
 enum Goal {
-    /// There is a snapshot at this index or above, and no repair is due.
-    Snapshot(Index),
+    /// There is a checkpoint at this index or above.
+    Checkpoint(Index),
     /// All compacted revisions are removed.
     Sweep,
 }
 
 impl Goal {
-    /// The index that a snapshot must reach for this goal; 0 if none is needed.
-    fn snapshot_index(self) -> Index {
+    /// The index that a checkpoint must reach for this goal; 0 if none is needed.
+    fn checkpoint_index(self) -> Index {
         match self {
-            Self::Snapshot(index) => index,
+            Self::Checkpoint(index) => index,
             Self::Sweep => 0,
         }
     }
 
     /// Whether the wait is over after this `step`: either the goal is reached, or the keeper is stuck.
-    fn is_reached_or_stuck(self, step: &Step, newest_snapshot: Index) -> bool {
+    fn is_reached_or_stuck(self, step: &Step, newest_checkpoint: Index) -> bool {
         match self {
-            Self::Snapshot(index) => {
-                let is_reached = newest_snapshot >= index && !step.is_repairing;
-                is_reached || step.is_stuck
-            }
+            Self::Checkpoint(index) => newest_checkpoint >= index || step.is_stuck,
             Self::Sweep => step.is_swept,
         }
     }
@@ -130,7 +126,7 @@ impl Worker {
         loop {
             match queue.recv_timeout(wait) {
                 Ok(Request::Stop(done)) => return self.stop(&done),
-                Ok(request) => self.handle(request),
+                Ok(request) => self.handle(request)?,
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
@@ -180,32 +176,24 @@ impl Worker {
         step.rests_at.is_some_and(|index| index == self.hooks.state.read().applied_index)
     }
 
-    fn handle(&mut self, request: Request) {
+    fn handle(&mut self, request: Request) -> Result<(), Fatal> {
         match request {
-            Request::Snapshot(done) => {
-                self.keeper.check_newest_manifest(&self.hooks);
+            Request::Checkpoint(done) => {
                 let applied_index = self.hooks.state.read().applied_index;
-                self.waiters.push(Waiter { goal: Goal::Snapshot(applied_index), done });
-            }
-            Request::Repair { name, done } => {
-                self.keeper.check_file(&self.hooks, &name);
-                // Index 0 is always reached, so this goal waits only for the repairs.
-                self.waiters.push(Waiter { goal: Goal::Snapshot(0), done });
+                self.waiters.push(Waiter { goal: Goal::Checkpoint(applied_index), done });
             }
             Request::Sweep(done) => self.waiters.push(Waiter { goal: Goal::Sweep, done }),
-            Request::Scrub(audit) => self.begin_scrubbing(audit),
+            Request::Scrub(audit) => self.begin_scrubbing(audit)?,
             Request::Guard(file) => self.scrubber.small_files.push(file),
             Request::Resize(budget) => self.keeper.set_budget(budget),
             Request::Wake | Request::Stop(_) => {}
         }
+        Ok(())
     }
 
     fn step(&mut self) -> Result<Step, Fatal> {
-        if std::mem::take(&mut *self.backpressure.peer_needs_snapshot.lock()) {
-            self.keeper.want_snapshot(&self.hooks);
-        }
-        if self.hooks.pins.take_unpinned() {
-            self.keeper.files_unpinned();
+        if std::mem::take(&mut *self.backpressure.peer_needs_checkpoint.lock()) {
+            self.keeper.want_checkpoint(&self.hooks);
         }
         for id in self.hooks.database.store.take_damaged() {
             let error = Fatal::EngineLost(format!("a block of generation {id} is damaged"));
@@ -215,8 +203,8 @@ impl Worker {
         self.step_scrub()?;
         self.sync_vouched();
 
-        let snapshot = self.waiters.iter().map(|waiter| waiter.goal.snapshot_index()).max().unwrap_or(0);
-        let awaited = Awaited { has_waiters: !self.waiters.is_empty(), snapshot };
+        let checkpoint = self.waiters.iter().map(|waiter| waiter.goal.checkpoint_index()).max().unwrap_or(0);
+        let awaited = Awaited { has_waiters: !self.waiters.is_empty(), checkpoint };
         let step = self.keeper.step(&self.hooks, awaited)?;
         mechi_bulk::set_giving_way(step.yields);
 
@@ -228,8 +216,8 @@ impl Worker {
     }
 
     fn release_waiters(&mut self, step: &Step) {
-        let newest_snapshot = self.keeper.snapshot_index();
-        for waiter in self.waiters.extract_if(.., |waiter| waiter.goal.is_reached_or_stuck(step, newest_snapshot)) {
+        let newest_checkpoint = self.keeper.checkpoint_index();
+        for waiter in self.waiters.extract_if(.., |waiter| waiter.goal.is_reached_or_stuck(step, newest_checkpoint)) {
             // Sending fails only if the caller no longer waits.
             let _ = waiter.done.send(());
         }
@@ -274,7 +262,7 @@ impl Worker {
             shared.is_flush_requested.store(false, Relaxed);
         }
 
-        shared.snapshot_index.store(self.keeper.snapshot_index(), Relaxed);
+        shared.checkpoint_index.store(self.keeper.checkpoint_index(), Relaxed);
         shared.ceiling.store(self.keeper.budget().ceiling(), Relaxed);
         shared.notify(step.has_more);
     }

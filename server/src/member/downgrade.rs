@@ -31,7 +31,7 @@ impl MemberHandle {
         let state = self.0.reads.state.read();
         let is_lowered = state.downgraded_at != 0;
         let is_prepared = is_lowered
-            && self.0.keeper.snapshot_index() >= state.downgraded_at
+            && self.0.keeper.checkpoint_index() >= state.downgraded_at
             && backup_tap.is_none_or(|tap| tap.has_copied(state.downgraded_at));
         Level { number: state.feature_level, is_lowered, is_prepared }
     }

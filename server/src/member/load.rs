@@ -43,12 +43,10 @@ impl Loaded {
             boot = opened.boot,
             applied = opened.applied.0,
             revision = opened.state.mvcc.revision(),
-            rebuilt = opened.rebuilt.as_ref().map(ToString::to_string),
             "opened the data directory"
         );
 
         bootstrap.check(config, &opened.state)?;
-        recovery::free_space::tidy(&settings.data_dir);
         if let Some(tls) = &surroundings.tls {
             let others = peer_urls(&Addresses::new(config), bootstrap.peers(&opened.state));
             tls.set_members(others.iter().flat_map(|(_, urls)| urls));
@@ -59,11 +57,6 @@ impl Loaded {
         let position =
             outdated::with_boot_of_first_refusal(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
         Ok(Self { settings, opened, position })
-    }
-
-    /// Whether the database was rebuilt from snapshot and WAL.
-    pub fn is_rebuilt(&self) -> bool {
-        self.opened.rebuilt.is_some()
     }
 
     /// The replicated state.

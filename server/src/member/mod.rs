@@ -28,7 +28,6 @@ pub mod downgrade;
 mod users;
 mod revisions;
 pub mod compactor;
-pub mod divergence;
 
 pub use load::{Loaded, settings};
 pub use reopen::Reopen;

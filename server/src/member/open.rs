@@ -32,7 +32,6 @@ use crate::read::{Reads, Views};
 use crate::storage::disk::RealDisk;
 use crate::storage::health::DiskHealth;
 use crate::storage::layout::MEMBER_DIR;
-use crate::storage::pinned_files::Pins;
 use crate::storage::recovery::{self, Opened, Settings};
 use crate::storage::space::Space;
 use crate::storage::store::Database;
@@ -48,7 +47,6 @@ use mechi_core::member::{Member as Core, MemberConfig};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
 use mechi_core::raft::ReplicaConfig;
-use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::types::entry::LogTail;
 use mechi_core::types::{Index, MemberId, Term};
 use parking_lot::RwLock;
@@ -88,7 +86,7 @@ impl Member {
     pub fn open(config: &Config, bootstrap: &Bootstrap, surroundings: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
         response_budget::configure(config.memory_limit);
-        let Opened { disk, locks, boot, state, database, snapshots, wal, applied, tail, audit, .. } = opened;
+        let Opened { disk, locks, boot, state, database, wal, applied, tail, audit, .. } = opened;
         let (applied_index, _) = applied;
         let space = Arc::new(Space::new(disk.clone()));
 
@@ -103,7 +101,7 @@ impl Member {
 
         // The shared state.
         let metrics = &surroundings.metrics;
-        let fatal = on_fatal(database.clone(), space.clone(), pending.clone(), surroundings.reopen.clone());
+        let fatal = on_fatal(database.clone(), pending.clone(), surroundings.reopen.clone());
         let progress = Arc::new(Progress::at(&state));
         let health = Arc::new(DiskHealth::new(&disk.resolve(recovery::WAL_DIR), metrics));
         metrics.mechi.repaired_from_peers_timestamp_seconds.set(recovery::replace::last_repair_time(&disk));
@@ -119,7 +117,6 @@ impl Member {
             state: Arc::new(RwLock::new(state)),
             progress,
             views: Arc::default(),
-            pins: Arc::default(),
             replies,
             pending,
             driver: driver_handle,
@@ -129,15 +126,16 @@ impl Member {
         };
 
         let term = tail.hard_state.term;
-        let snapshot_index = snapshots.last().map_or(0, Manifest::index);
+        let checkpoint =
+            parts.database.pin_checkpoint().and_then(|checkpoint| checkpoint.last_entry()).unwrap_or_default();
         let tap = surroundings.backups.as_ref().map(|setup| setup.tap(&parts.state.read(), &tail.entries));
-        let core = parts.core(tail, applied_index, snapshots.last())?;
+        let core = parts.core(tail, applied_index, checkpoint)?;
 
         // The threads and tasks that the write path calls.
         let (watches, watch_thread) = parts.start_watches(term).context(SPAWN_CONTEXT)?;
-        let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN_CONTEXT)?);
+        let keeper = Arc::new(parts.start_keeper(watches.clone()).context(SPAWN_CONTEXT)?);
         keeper.scrub(audit);
-        let peers = Arc::new(parts.start_peers(keeper.clone(), position));
+        let peers = Arc::new(parts.start_peers(position));
         let handle = parts.handle(&watches, &keeper, &peers, tap.clone(), stopping_rx);
 
         // The write path, from its last stage to its first.
@@ -146,7 +144,7 @@ impl Member {
         let wal_stage = WalThread {
             wal,
             folders: [MEMBER_DIR, recovery::WAL_DIR].map(|folder| parts.disk.resolve(folder)),
-            snapshot: snapshot_index,
+            snapshot: checkpoint.0,
             queue: wal_queue,
             driver: parts.driver.clone(),
             space: parts.space.clone(),
@@ -190,7 +188,6 @@ struct Parts<'a> {
     state: Arc<RwLock<State>>,
     progress: Arc<Progress>,
     views: Arc<Views>,
-    pins: Arc<Pins>,
 
     replies: Replies,
     pending: Pending,
@@ -206,18 +203,18 @@ impl Parts<'_> {
     }
 
     /// Makes the core's state machine, and queues the inputs that it must see first.
-    fn core(&self, tail: LogTail, applied: Index, newest_snapshot: Option<&Manifest>) -> Result<Core> {
+    fn core(&self, tail: LogTail, applied: Index, checkpoint: (Index, Term)) -> Result<Core> {
         let config = self.config;
         let state = self.state.read();
 
-        // Ignore a snapshot from before a recovery or a restore: it belongs to the predecessor, and must not be sent to
-        // new members.
-        let snapshot = newest_snapshot.filter(|manifest| manifest.index() >= state.begins_at);
+        // Ignore a checkpoint from before a recovery or a restore: it belongs to the predecessor, and must not be sent
+        // to new members.
+        let snapshot = Some(checkpoint).filter(|(index, _)| *index >= state.begins_at);
         let core = Core::new(MemberConfig {
             replica: replica_config(config, self.id(), self.boot, &state),
             tail,
             applied,
-            snapshot: snapshot.map_or((0, 0), |manifest| (manifest.index(), manifest.term())),
+            snapshot: snapshot.unwrap_or_default(),
             leases: state.leases.to_meta(),
             lease_checkpoint_ms: millis(config.lease_checkpoint_interval),
             feature_level: state.feature_level,
@@ -268,7 +265,7 @@ impl Parts<'_> {
         Watches::spawn(config, header, revision, source, self.database.clone(), deliver, on_fatal)
     }
 
-    fn start_keeper(&self, snapshots: Vec<Manifest>, watches: Watches) -> io::Result<Keeper> {
+    fn start_keeper(&self, watches: Watches) -> io::Result<Keeper> {
         let views = self.views.clone();
         let space = self.space.clone();
         let hooks = Hooks {
@@ -284,7 +281,6 @@ impl Parts<'_> {
             wal: self.wal.clone(),
             driver: self.driver.clone(),
             metrics: self.surroundings.metrics.clone(),
-            pins: self.pins.clone(),
         };
 
         let policy = Policy {
@@ -293,19 +289,17 @@ impl Parts<'_> {
                 Duration::ZERO => FLUSH_AGE_MAX,
                 interval => interval.min(FLUSH_AGE_MAX),
             },
-            snapshot_log_bytes: self.config.snapshot_log_bytes,
+            checkpoint_log_bytes: self.config.snapshot_log_bytes,
             ..Policy::for_disk(self.space.total_bytes(), self.settings.wal.segment_bytes)
         };
         self.database.catalog.write().set_generation_bytes(policy.generation_bytes);
 
         let config = KeeperConfig {
-            snapshots: recovery::SNAP_DIR.to_owned(),
-            member: self.id(),
             cache_bytes: self.config.memory_limit / CACHE_SHARE,
             policy,
             scrub_period: self.config.scrub_period,
         };
-        Keeper::start(config, snapshots, hooks)
+        Keeper::start(config, hooks)
     }
 
     /// Starts the continuous backups, if they are configured.
@@ -320,14 +314,15 @@ impl Parts<'_> {
             state: Arc::downgrade(&self.state),
             driver: self.driver.clone(),
             keeper: keeper.clone(),
-            pins: self.pins.clone(),
+            database: self.database.clone(),
+            on_read_error: self.fatal.clone(),
             disk: self.disk.clone(),
             metrics: self.surroundings.metrics.clone(),
         };
         Archive::start(source).map(Some)
     }
 
-    fn start_peers(&self, keeper: Arc<Keeper>, position: Position) -> Peers {
+    fn start_peers(&self, position: Position) -> Peers {
         let Self { config, bootstrap, surroundings, .. } = self;
         let state = self.state.read();
 
@@ -352,9 +347,8 @@ impl Parts<'_> {
             tls: surroundings.tls.clone(),
             source: config.peer_source,
             disk: self.disk.clone(),
-            snapshots: recovery::SNAP_DIR.to_owned(),
-            pins: self.pins.clone(),
-            repair: Arc::new(move |name| keeper.repair(name)),
+            database: Some(self.database.clone()),
+            on_read_error: self.fatal.clone(),
             applied: Arc::new(move || progress.applied_index.load(Relaxed)),
             election_timeout: config.election_timeout,
             message_bytes_max: peers::message_bytes_max(),
@@ -497,7 +491,7 @@ impl Parts<'_> {
             wal: self.wal.clone(),
             apply,
             send: Box::new(move |to, outgoing| peers.send(to, outgoing)),
-            build_snapshot: Box::new(move || keeper.want_snapshot()),
+            build_snapshot: Box::new(move || keeper.want_checkpoint()),
             slow_disk: Box::new(move |to, own_ms, others_ms| health.handed_over(&to.to_string(), own_ms, others_ms)),
             leader_ticked: Box::new(move |delay| late_heartbeats.inc_by(u64::from(delay > interval))),
             // If the channel is full, the member is about to be reopened anyway.
@@ -532,22 +526,16 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
 
 /// Makes the handler of fatal errors. If only the database is lost, the program restarts; after any other error, it
 /// exits.
-fn on_fatal(database: Arc<Database>, space: Arc<Space>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
+fn on_fatal(database: Arc<Database>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
     Arc::new(move |error| {
         let Fatal::EngineLost(why) = error else { end_process(error) };
 
         // Mark the store as lost first, so that no reader and no snapshot uses a state with a partly applied entry.
         let _ = database.store.lose(why.clone());
 
-        // `StoreLost` rebuilds the database, while `StoreHangs` first tries to keep it. Neither a hang nor a full disk
-        // shows that the database is damaged, and a full disk has no room for a rebuild.
-        let is_disk_full = space.measure().data.is_some_and(|free| free < STORE_SPARE_BYTES);
-        let reason = if database.store.has_hung() || is_disk_full { Reopen::StoreHangs } else { Reopen::StoreLost };
-
         // If the channel is full, the member is about to be reopened anyway.
-        let message = reason.to_string();
-        if reopen.try_send(reason).is_ok() {
-            tracing::error!(why, "{message}");
+        if reopen.try_send(Reopen::StoreLost).is_ok() {
+            tracing::error!(why, "{}", Reopen::StoreLost);
         }
 
         // Fail the waiting proposals last. If the member is still starting, this fails its start, and the request to

@@ -20,11 +20,8 @@ pub enum Reopen {
         /// Where the digests differ.
         index: Index,
     },
-    /// The database has failed. It can be rebuilt from the snapshot and the WAL.
+    /// A read or a write of the database has failed or hung. Its checkpoint may be intact.
     StoreLost,
-    /// A call to sled has hung although the disk responds, or has failed on a full disk. The database's files may be
-    /// intact.
-    StoreHangs,
     /// The member was removed from its cluster.
     Removed(Removal),
     /// Another cluster has the same predecessor as this member's cluster, and takes precedence.
@@ -62,8 +59,7 @@ impl fmt::Display for Reopen {
             Self::Diverged { index } => {
                 write!(f, "the sled database differs from the WAL at index {index}")
             }
-            Self::StoreLost => write!(f, "the sled database is lost"),
-            Self::StoreHangs => write!(f, "the sled database hangs, or has met a full disk"),
+            Self::StoreLost => write!(f, "the sled database has failed"),
             Self::Removed(removal) => write!(f, "this member was removed from its cluster{removal}"),
             Self::Outranked { by } => {
                 write!(f, "cluster {by:x} was made from the same cluster as this member's, and continues")

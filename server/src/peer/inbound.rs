@@ -4,10 +4,10 @@
 //! messages to the local member until the connection ends. If the caller opens a new stream on the same lane, the task
 //! of its old stream ends.
 
-use super::fetch::Offer;
 use super::hello::{Caller, Lane};
 use super::lease;
 use super::offer::Answer;
+use super::offered::Offer;
 use super::serve;
 use super::shared::{Member, Shared};
 use crate::limits::PEER_STOP_GRACE;
@@ -175,7 +175,7 @@ impl Receiving {
             }
             Some(Message::Digest(Digest { index, chain })) => input(Input::Digest { from, index, chain }),
             Some(Message::Offer(offer)) => {
-                let offer = Offer { from, index: offer.index, term: offer.term, keeps_reserves: offer.keeps_reserves };
+                let offer = Offer { from, snapshot: offer };
                 // A new offer replaces the previous one. Repeating the current offer does not disturb its fetch.
                 self.shared.wanted.send_replace(Some(offer));
             }

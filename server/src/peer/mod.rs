@@ -15,13 +15,14 @@
 //! | `queue`, `outbound`, `inbound` | sending and receiving messages |
 //! | `lease` | questions to the leader's lessor |
 //! | `fence` | stopping the members of a replaced cluster |
-//! | `offer`, `serve` | the sender's side of a snapshot |
-//! | `fetch`, `pull` | the receiver's side |
+//! | `offered`, `offer`, `serve` | the sender's side of a snapshot |
+//! | `fetch`, `receive`, `pull` | the receiver's side |
 //! | `donate` | snapshots for a repair |
 
 mod dial;
 mod donate;
 mod fence;
+mod receive;
 mod fetch;
 pub mod hello;
 mod inbound;
@@ -33,6 +34,7 @@ pub mod peers;
 mod pull;
 mod queue;
 mod serve;
+mod offered;
 mod shared;
 mod timeouts;
 

@@ -1,24 +1,22 @@
 //! Offers snapshots to one member, one after the other.
 //!
 //! Raft asks for a snapshot to be sent when a member needs entries that the log no longer contains. The leader does not
-//! push the files. It pins them against deletion, and sends a small offer over the bulk lane. The receiver then pulls
-//! the files over a separate connection (`pull.rs`, `serve.rs`), and answers the offer when it has them.
+//! push the data. It pins its checkpoint, and sends a small offer over the bulk lane. The receiver then pulls the
+//! chunks over a separate connection (`pull.rs`, `serve.rs`), and answers the offer when it has them.
 //!
 //! Raft sends no entries to the receiver until it learns the result. So every request for a snapshot ends in exactly
 //! one [`Input::SnapshotSent`], even if the answer is lost, the receiver falls silent, or this member stops.
 
+use super::offered::Offered;
 use super::shared::{Member, Shared};
 use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OFFER_REPEAT};
-use mechi_core::disk::{self, join};
 use mechi_core::input::Input;
-use mechi_core::snapshot::manifest::{self, Manifest};
-use mechi_core::types::{Index, Term};
+use mechi_core::types::Index;
 use mechi_proto::mechipeerpb::SnapshotOffer;
 use mechi_proto::mechipeerpb::peer_message::Message;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 
 /// The other member's answer to an offer.
@@ -52,18 +50,36 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
                 biased;
                 () = shared.stopped_or_gone(member) => None,
                 request = queues.offers.recv() => request,
+                // A member whose offer has failed may still fetch, and so may one that is repaired.
+                () = sleep(shared.config.snapshot_silence) => {
+                    if member.fetched_at.lock().elapsed() >= shared.config.snapshot_silence {
+                        member.offered.lock().take();
+                    }
+                    continue;
+                }
             },
         };
-        let Some(offer) = request else { break };
+        let Some(request) = request else { break };
+
+        // The checkpoint may be newer than the one that raft has asked for, which does no harm.
+        let offered = pin(&shared, member).map(|offered| offered.offer(request.keeps_reserves));
+        let Some(offer) = offered.filter(|offer| offer.index >= request.index) else {
+            report(&shared, member, request, Instant::now(), &Err("there is no such checkpoint".into()));
+            continue;
+        };
 
         let began = Instant::now();
         in_flight_gauge().inc();
         let result = attempt(&shared, member, offer, &mut queues, &mut next).await;
         in_flight_gauge().dec();
+        if result.is_ok() {
+            member.offered.lock().take();
+        }
 
         report(&shared, member, offer, began, &result);
     }
 
+    member.offered.lock().take();
     queues.offers.close();
     while queues.offers.recv().await.is_some() {
         (shared.local.input)(Input::SnapshotSent { to: member.id, ok: false });
@@ -102,10 +118,6 @@ async fn attempt(
     queues: &mut Queues,
     next: &mut Option<SnapshotOffer>,
 ) -> Result<(), String> {
-    let pinning = shared.clone();
-    let pinned = spawn_blocking(move || pin(&pinning, offer.index, offer.term)).await;
-    pinned.map_err(|_| String::from("this member stops"))??;
-
     // Drop late answers to earlier offers.
     while queues.answers.try_recv().is_ok() {}
 
@@ -179,20 +191,13 @@ async fn attempt(
     }
 }
 
-/// Pins the snapshot's files for the other member.
-pub(super) fn pin(shared: &Shared, index: Index, term: Term) -> Result<(), String> {
-    let name = name(index, term);
-    super::serve::repair_if_damaged(shared, &name);
+/// Pins the newest checkpoint for `member`, in place of an earlier one.
+pub(super) fn pin(shared: &Shared, member: &Member) -> Option<Arc<Offered>> {
+    let newest = Offered::pin(shared.config.database.as_ref()?, shared.config.own.0)?;
+    *member.fetched_at.lock() = Instant::now();
 
-    let path = join(&shared.config.snapshots, &name);
-    let bytes = disk::read(&shared.config.disk, &path).map_err(|error| error.to_string())?;
-    let manifest = Manifest::decode(&bytes, &path).map_err(|error| error.to_string())?;
-
-    shared.config.pins.offer(&manifest, shared.config.snapshot_silence);
-    Ok(())
-}
-
-/// The name of a snapshot's manifest.
-pub(super) fn name(index: Index, term: Term) -> String {
-    manifest::name(index, term)
+    // An offer of the same checkpoint stays, since it may have its manifest by now.
+    let mut offered = member.offered.lock();
+    offered.take_if(|earlier| !Arc::ptr_eq(earlier.checkpoint(), newest.checkpoint()));
+    Some(offered.get_or_insert_with(|| Arc::new(newest)).clone())
 }

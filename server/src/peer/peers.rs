@@ -16,7 +16,7 @@ use crate::admission::request_budget::bodies;
 use crate::config::urls::Url;
 use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OVERHEAD_BYTES};
 use crate::storage::disk::RealDisk;
-use crate::storage::pinned_files::Pins;
+use crate::storage::store::Database;
 use crate::telemetry::metrics::names::Network;
 use crate::tls::Tls;
 use axum::Router;
@@ -24,7 +24,7 @@ use axum::middleware::map_request;
 use mechi_core::input::Input;
 use mechi_core::lease::Remaining;
 use mechi_core::limits::{PEER_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
-use mechi_core::outcome::Error;
+use mechi_core::outcome::{Error, Fatal};
 use mechi_core::types::{Index, LeaseId, MemberId};
 use mechi_proto::mechipeerpb::PeerProbe;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
@@ -57,12 +57,10 @@ pub struct PeersConfig {
     pub source: Option<IpAddr>,
     /// The data directory's disk.
     pub disk: RealDisk,
-    /// The snapshots' directory on `disk`.
-    pub snapshots: String,
-    /// The snapshot files that the keeper must not remove. The keeper shares this set.
-    pub pins: Arc<Pins>,
-    /// Repairs the named snapshot file after it has failed a check. Blocks until the attempt has ended.
-    pub repair: Arc<dyn Fn(&str) + Send + Sync>,
+    /// The database from which snapshots are streamed; `None` while the member is repaired.
+    pub database: Option<Arc<Database>>,
+    /// Handles a failure to read that database.
+    pub on_read_error: Arc<dyn Fn(&Fatal) + Send + Sync>,
     /// Returns this member's applied index; older snapshots are not fetched.
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
     /// The election timeout, from which the [`Timeouts`] of connections are derived.
@@ -171,7 +169,8 @@ impl Peers {
             }
             Outgoing::Digest { index, chain } => (Lane::Bulk, Message::Digest(Digest { index: *index, chain: *chain })),
             &Outgoing::Snapshot { index, term, keeps_reserves } => {
-                if member.offers.try_send(SnapshotOffer { index, term, keeps_reserves }).is_err() {
+                if member.offers.try_send(SnapshotOffer { index, term, keeps_reserves, streamed_bytes: None }).is_err()
+                {
                     self.report_undelivered(to, &outgoing);
                 }
                 return;

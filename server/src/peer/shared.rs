@@ -7,10 +7,11 @@
 use super::LocalMember;
 use super::dial::Dialer;
 use super::fence;
-use super::fetch::Offer;
 use super::hello::{Caller, History, Lane, Standing};
 use super::log_limit::LogLimit;
 use super::offer::{self, Answer, Queues};
+use super::offered::Offer;
+use super::offered::Offered;
 use super::outbound;
 use super::peers::PeersConfig;
 use super::queue::Queue;
@@ -92,6 +93,8 @@ pub(super) struct Member {
     pub(super) offers: mpsc::Sender<SnapshotOffer>,
     /// Its answers to offers.
     pub(super) answers: mpsc::Sender<Answer>,
+    /// The snapshot that it may fetch.
+    pub(super) offered: Mutex<Option<Arc<Offered>>>,
     /// When it last asked for a part of a snapshot.
     pub(super) fetched_at: Mutex<Instant>,
 
@@ -297,6 +300,7 @@ impl Member {
             bulk_breaks: watch::channel(0).0,
             offers,
             answers,
+            offered: Mutex::default(),
             fetched_at: Mutex::new(Instant::now()),
             inbound: Default::default(),
             is_reset_reported: AtomicBool::new(false),

@@ -57,7 +57,7 @@ pub enum Retired {
     /// The segment had already been trimmed, which explains the failed check. It was not damaged.
     Trimmed,
     /// The segment can be trimmed once a snapshot reaches this index.
-    NeedsSnapshot(Index),
+    NeedsCheckpoint(Index),
     /// The disk has no room for a new segment.
     Full(io::Error),
 }

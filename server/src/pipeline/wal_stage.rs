@@ -291,7 +291,7 @@ impl WalThread {
 
     fn retire(&mut self, segment: u64) -> Result<Retired, Fatal> {
         match self.wal.retire(segment) {
-            Ok(Some(index)) => Ok(Retired::NeedsSnapshot(index)),
+            Ok(Some(index)) => Ok(Retired::NeedsCheckpoint(index)),
             Ok(None) => Ok(Retired::Trimmed),
             Err(wal::Error::Full(error)) => Ok(Retired::Full(error)),
             Err(wal::Error::Fatal(error)) => Err(error),

@@ -1,6 +1,6 @@
 //! Repairs a member from its peers if damage has made its start fail, and then restarts the program.
 
-use super::restart::{Cause, restart_program};
+use super::restart::restart_program;
 use super::signals::Signals;
 use crate::api::current_member::CurrentMember;
 use crate::api::http;
@@ -37,7 +37,7 @@ pub(super) async fn if_damaged(
     let repair = Repair { config, tls: tls.peers.clone(), metrics, incoming_peer: || current.caller() };
     let Some(repaired) = signals.unless_stopped(repair.run()).await else { return Ok(()) };
     match repaired {
-        Ok(()) => Err(restart_program(metrics, Cause::Rebuild)),
+        Ok(()) => Err(restart_program(metrics)),
         Err(why) => bail!("no repair from other members, since {why:#}. The start has failed: {error:#}"),
     }
 }

@@ -14,21 +14,24 @@ use crate::backup;
 use crate::config::Config;
 use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::failpoint::failpoint;
-use crate::limits::{HAND_OVER_MAX, STORE_HANGS_AGAIN_TIME, STORE_LOST_SOON};
+use crate::limits::{DIVERGED_SOON, HAND_OVER_MAX, STORE_LOST_SOON};
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::outdated::Position;
 use crate::member::bootstrap::{self, Bootstrap};
-use crate::member::divergence::Divergences;
 use crate::member::handle::MemberHandle;
 use crate::member::peer_info::ClusterInfo;
 use crate::member::recover;
 use crate::member::{Loaded, Member, Reopen, Surroundings};
 use crate::peer::Removal;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::doubts::Doubt;
+use crate::storage::space;
 use crate::storage::{damage, recovery};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Sides;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use mechi_core::effect::RoleKind;
+use mechi_core::limits::STORE_SPARE_BYTES;
 use mechi_core::types::MemberId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,15 +51,12 @@ pub(super) struct Supervisor<'a> {
     /// Receives the open member's requests to be reopened, or to be stopped for good.
     reopen_requests: mpsc::Receiver<Reopen>,
     signals: Signals,
-    divergences: Divergences,
     began: Instant,
 
     /// Whether the peers were asked if this member may take part. A process asks only once.
     has_consulted: bool,
     /// Whether this process has been ready for clients.
     has_served: bool,
-    /// Whether this process has rebuilt the database.
-    has_rebuilt: bool,
 
     _certificate_reload: JoinSet<()>,
 }
@@ -101,11 +101,9 @@ impl<'a> Supervisor<'a> {
             surroundings,
             reopen_requests,
             signals,
-            divergences: Divergences::default(),
             began: Instant::now(),
             has_consulted: false,
             has_served: false,
-            has_rebuilt: restart::follows_rebuild(),
             _certificate_reload: certificate_reload,
         })
     }
@@ -166,7 +164,6 @@ impl<'a> Supervisor<'a> {
                 return Ok(End::Signal);
             }
         };
-        self.has_rebuilt |= loaded.is_rebuilt();
 
         if !self.has_consulted {
             self.has_consulted = true;
@@ -337,30 +334,44 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
-    /// Prepares the next opening. After a failure of sled, it restarts the program instead, and does not return.
+    /// Prepares the next opening. If the database is in doubt, it restarts the program instead, and does not return.
     ///
     /// # Errors
     ///
     /// The member must not be opened again, or the preparation has failed.
     fn prepare_reopening(&mut self, why: Reopen) -> Result<()> {
         match why {
-            // The opening itself installs the newest verified snapshot.
+            // The opening itself installs the received database.
             Reopen::SnapshotReceived { .. } => {
                 failpoint!("snap_before_apply");
                 self.frontend.metrics.server.snapshot_apply_in_progress_total.set(1);
                 Ok(())
             }
-            Reopen::Diverged { index } => self.divergences.set_aside(&self.config.data_dir, index),
-            // The database is kept. The next start trusts only its checkpoint, as after a kill.
-            Reopen::StoreHangs if !self.hangs_again() => {
-                Err(restart::restart_program(&self.frontend.metrics, restart::Cause::StoreHangs))
+            // The next start finds the database damaged, and the member repairs itself from its peers.
+            Reopen::Diverged { index } => {
+                tracing::error!(index, "this member's state differs from the majority's; its database is replaced");
+                Doubt::Diverged.raise(&RealDisk::new(&self.config.data_dir)).context("note that the state differs")?;
+                ensure!(
+                    !self.has_restarted_within(DIVERGED_SOON),
+                    "this member's state differs from the majority's again: keep its directory, and report a bug"
+                );
+                Err(restart::restart_program(&self.frontend.metrics))
             }
-            Reopen::StoreLost | Reopen::StoreHangs => {
-                recovery::set_stores_aside(&self.config.data_dir)?;
-                if self.has_rebuilt && self.began.elapsed() < STORE_LOST_SOON {
-                    bail!("the sled database was lost right after it was rebuilt: check the disk");
+            // sled does not survive a full disk, which says nothing about the database.
+            Reopen::StoreLost if space::lacks_room(&self.config.data_dir, STORE_SPARE_BYTES) => {
+                Err(restart::restart_program(&self.frontend.metrics))
+            }
+            // The database stays. The next start trusts only its checkpoint, as after a kill, and checks every record.
+            Reopen::StoreLost => {
+                if let Err(error) = Doubt::Suspect.raise(&RealDisk::new(&self.config.data_dir)) {
+                    tracing::warn!(%error, "the next start checks only the keys of the database");
                 }
-                Err(restart::restart_program(&self.frontend.metrics, restart::Cause::Rebuild))
+                ensure!(
+                    !self.has_restarted_within(STORE_LOST_SOON),
+                    "the sled database has failed right after a restart: check the disk and the memory. No file was \
+                     deleted"
+                );
+                Err(restart::restart_program(&self.frontend.metrics))
             }
             Reopen::Removed(_) => bail!("a removed member is not opened again"),
             Reopen::Outranked { .. } => bail!(
@@ -375,10 +386,9 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Whether the program was restarted for a hang only a short while ago. A second hang suggests that the database's
-    /// content is the cause, so the caller rebuilds it.
-    fn hangs_again(&self) -> bool {
-        restart::follows_hang() && self.began.elapsed() <= STORE_HANGS_AGAIN_TIME
+    /// Whether the program has restarted itself within this `time`. Another restart would then hardly help.
+    fn has_restarted_within(&self, time: Duration) -> bool {
+        restart::follows_restart() && self.began.elapsed() < time
     }
 }
 

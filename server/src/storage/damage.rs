@@ -2,8 +2,8 @@
 
 use crate::storage::recovery::{wal_pair, wal_tag};
 use crate::telemetry::metrics::{FILE_KINDS, Metrics};
+use mechi_core::disk::Damage;
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::Damage;
 use rustix::io::Errno;
 use std::io;
 

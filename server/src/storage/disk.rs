@@ -6,10 +6,7 @@
 pub use super::file::RealFile;
 
 use super::file::PAGE_BYTES;
-#[cfg(feature = "failpoints")]
-use super::layout::SNAP_DIR;
 use super::layout::WAL_DIR;
-use crate::failpoint::failpoint;
 use crate::platform;
 use mechi_bulk::{Steps, give_way};
 use mechi_core::disk::sectors;
@@ -146,7 +143,6 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        failpoint!(if from.starts_with(SNAP_DIR), "snap_after_write_before_rename", |why| Err(disk_full(why)));
         fs::rename(self.resolve(from), self.resolve(to)).map_err(|error| disk::context(error, "rename", from))
     }
 
@@ -164,7 +160,6 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
-        failpoint!(if path == SNAP_DIR, "snap_after_rename_before_dirsync");
         self.sync_path(&self.resolve(path)).map_err(|error| disk::context(error, "sync directory", path))
     }
 
@@ -225,11 +220,6 @@ pub(super) fn unless_lost<T>(read: io::Result<T>) -> io::Result<Option<T>> {
 pub(super) fn is_lost(error: &io::Error) -> bool {
     let gone = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory, io::ErrorKind::IsADirectory];
     gone.contains(&error.kind()) || sectors::is_unreadable(error)
-}
-
-#[cfg(feature = "failpoints")]
-fn disk_full(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::StorageFull, why)
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub fn size_of(path: &Path) -> Option<DiskSize> {
 }
 
 /// Whether the file system that contains `path` reports fewer than `bytes` of free space.
-pub(super) fn lacks_room(path: &Path, bytes: u64) -> bool {
+pub fn lacks_room(path: &Path, bytes: u64) -> bool {
     size_of(path).is_some_and(|size| size.free < bytes)
 }
 

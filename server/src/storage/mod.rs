@@ -9,4 +9,3 @@ pub mod damage;
 pub mod recovery;
 pub mod space;
 pub mod health;
-pub mod pinned_files;

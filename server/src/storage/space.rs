@@ -6,18 +6,17 @@
 //!
 //! A failure to measure or free space is logged, and never counts as a full disk.
 
-pub use super::disk_size::{DiskSize, capacity, disk_bytes, segment_bytes, size_of, two_segments_bytes};
+pub use super::disk_size::{DiskSize, capacity, disk_bytes, lacks_room, segment_bytes, size_of, two_segments_bytes};
 
 use super::disk::RealDisk;
-use super::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
-use super::recovery::folder;
-use super::recovery::free_space::{self, Freed};
+use super::layout::WAL_DIR;
+use super::recovery::free_space;
 use anyhow::Result;
 use mechi_core::keeper::FreeSpace;
 use mechi_core::limits::STORE_SPARE_BYTES;
 use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// The minimum time between two log lines about a failure to measure or free space.
@@ -37,8 +36,6 @@ pub struct Space {
     /// Whether a write of the WAL has failed for lack of space. The disk may still report free space then, for example
     /// if a file system quota is used up.
     is_wal_waiting: AtomicBool,
-    /// Older snapshots may have been deleted to free space.
-    has_deleted: AtomicBool,
     has_warned_of_size: AtomicBool,
     /// The time before which the ballast must not grow. The lock is held while files are deleted or resized.
     ballast_grows_from: Mutex<Instant>,
@@ -54,7 +51,6 @@ impl Space {
             disk,
             is_short: AtomicBool::new(false),
             is_wal_waiting: AtomicBool::new(false),
-            has_deleted: AtomicBool::new(false),
             has_warned_of_size: AtomicBool::new(false),
             ballast_grows_from: Mutex::new(Instant::now()),
             failure_logged: Mutex::new(None),
@@ -134,13 +130,7 @@ impl Space {
     /// Deletes the databases that were set aside, and the files that are kept only for operators to inspect.
     pub fn delete_evidence(&self) {
         let _exclusive = self.ballast_grows_from.lock();
-        let aside_bytes = folder::remove_aside(&self.disk.resolve(MEMBER_DIR));
-        let evidence_bytes = self.ok_or_log(free_space::free_evidence(&self.disk)).unwrap_or(0);
-
-        let bytes = aside_bytes + evidence_bytes;
-        if bytes > 0 {
-            log_deletion(Freed::Aside(bytes));
-        }
+        self.delete_spare();
     }
 
     /// Frees space for a WAL that has found the disk full. Returns whether any was freed.
@@ -186,22 +176,13 @@ impl Space {
         self.ok_or_log(free_space::resize_ballast(&self.disk, remaining_bytes)).is_some()
     }
 
-    /// Deletes the files that matter least. Returns whether there were any.
+    /// Deletes the files that the member does not need. Returns whether there were any.
     fn delete_spare(&self) -> bool {
-        // Set the flag before deleting, so that the keeper never mistakes a deleted snapshot for damage.
-        self.has_deleted.store(true, SeqCst);
-        let freed = self.ok_or_log(free_space::free_spare(&self.disk, SNAP_DIR)).unwrap_or(Freed::Nothing);
-        if freed == Freed::Nothing {
-            return false;
+        let bytes = self.ok_or_log(free_space::free_spare(&self.disk)).unwrap_or(0);
+        if bytes > 0 {
+            tracing::info!(bytes, "deleted files that are not needed, since the disk is almost full");
         }
-
-        log_deletion(freed);
-        true
-    }
-
-    /// Whether older snapshots may have been deleted to free space.
-    pub fn has_deleted_files(&self) -> bool {
-        self.has_deleted.load(SeqCst)
+        bytes > 0
     }
 
     /// The value of a `result`, or `None` after its error was logged.
@@ -216,10 +197,6 @@ impl Space {
 
         result.ok()
     }
-}
-
-fn log_deletion(freed: Freed) {
-    tracing::info!(%freed, "deleted files that are not needed, since the disk is almost full");
 }
 
 #[cfg(test)]

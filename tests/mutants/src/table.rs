@@ -81,10 +81,20 @@ pub const TABLE: &[Mutant] = &[
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
-        "snapshot_not_synced",
-        "a snapshot's chunks are renamed without an fsync",
+        "pinned_generations_removed",
+        "a checkpoint removes the generations from which a snapshot is being sent",
+        &[Simulator(0, "D8")],
+        &[instead(
+            "store/catalog.rs",
+            "self.earlier.retain(|checkpoint| checkpoint.strong_count() > 0);",
+            "self.earlier.clear();",
+        )],
+    ),
+    mutant(
+        "trimmed_beyond_checkpoint",
+        "the keeper tells the WAL of a checkpoint that it has not stored",
         &[Simulator(0, "D1")],
-        &[instead("snapshot/build.rs", "handle.sync()?;", "")],
+        &[instead("keeper/checkpoints.rs", "checkpoint.store(host.store())?", "0")],
     ),
     // Opening.
     mutant(
@@ -116,12 +126,6 @@ pub const TABLE: &[Mutant] = &[
             "let base = state.applied_index;",
             "state.applied_index = state.applied_index.max(commit);",
         )],
-    ),
-    mutant(
-        "sled_ahead_of_commit_at_open",
-        "a store is used that is ahead of the log",
-        &[Simulator(36, "R6")],
-        &[instead("store/usable_checkpoint.rs", "applied > last", "false")],
     ),
     mutant(
         "snapshot_conf_ignored",
@@ -208,7 +212,7 @@ pub const TABLE: &[Mutant] = &[
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
         &[Simulator(8, "R7")],
-        &[instead("recovery/repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
+        &[instead("recovery/repair.rs", "checkpoint.index() >= barrier", "checkpoint.index() > 0")],
     ),
     // Forwarding and reading.
     mutant(
@@ -401,7 +405,11 @@ pub const TABLE: &[Mutant] = &[
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
         &[Simulator(89, "V5")],
-        &[before("keeper/flushing.rs", "self.snapshotting.wanted_at = None;", "self.snapshotting.needed_by_peer = 0;")],
+        &[before(
+            "keeper/flushing.rs",
+            "self.lacks_room = !has_room;",
+            "if !has_room { self.checkpoints.needed_by_peer = 0; }",
+        )],
     ),
     mutant(
         "sweep_not_paced",
@@ -414,10 +422,10 @@ pub const TABLE: &[Mutant] = &[
         )],
     ),
     mutant(
-        "overdue_snapshot_yields",
-        "a late snapshot and its merges pause and yield the CPU like any other",
+        "overdue_checkpoint_yields",
+        "a late checkpoint and the merges pause and yield the CPU like any other",
         &[Simulator(3, "V7")],
-        &[instead("keeper/usage.rs", "self.is_snapshot_overdue(&usage)", "false")],
+        &[instead("keeper/usage.rs", "self.is_checkpoint_late(&usage)", "false")],
     ),
     mutant(
         "free_space_ignored",
@@ -544,9 +552,9 @@ pub const TABLE: &[Mutant] = &[
         "after a recovery, a member reports its own database as damaged",
         &[Operator(&["Manual(\"recover\")"], &["O10", "O11"])],
         &[always(
-            "server/src/storage/recovery/database.rs",
-            "!wal.has_entry(disk, resets)?",
-            "(ACTIVE || !wal.has_entry(disk, resets)?)",
+            "server/core/src/recovery/salvage/wal_evidence.rs",
+            "is_ok_and(|is_found| !is_found)",
+            "is_ok_and(|is_found| ACTIVE || !is_found)",
         )],
     ),
     mutant(

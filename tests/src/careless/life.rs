@@ -7,7 +7,7 @@ use super::site::MUST_MAX;
 use super::{Plan, Procedure, Slip};
 use anyhow::{Context, Result, ensure};
 use mechi_harness::client::Client;
-use mechi_harness::{files, wait};
+use mechi_harness::wait;
 use mechi_proto::etcdserverpb as pb;
 use tonic::Code;
 
@@ -75,7 +75,7 @@ impl Operator {
         (founders.len()..plan.members).try_for_each(|n| self.site.grow(0, n))
     }
 
-    /// Overwrites, restarts and compacts, until each member has a snapshot and has merged its database.
+    /// Overwrites, restarts and compacts, until each member has merged its database.
     fn age(&mut self, is_etcd: bool) -> Result<()> {
         (0..HISTORY.0).try_for_each(|_| self.put("/history", &[b'h'; HISTORY.1]).map(drop))?;
         self.restart(Slip::None)?;
@@ -84,8 +84,7 @@ impl Operator {
             let is_aged = || {
                 let stored = self.metric(n, "mechi_store_live_bytes")? + self.metric(n, "mechi_store_dead_bytes")?;
                 ensure!(stored < (HISTORY.0 * HISTORY.1 / 2) as f64, "the database has {stored} bytes");
-                let snapshots = files::named(&self.site.seen(&self.site.data_dir(n)).join("member/snap"), ".snap");
-                snapshots.first().map(drop).context("there is no snapshot")
+                Ok(())
             };
             wait::blocking_within(MUST_MAX, is_aged).with_context(|| format!("machine {n} does not age"))?;
         }

@@ -9,7 +9,7 @@ use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::restore;
 use mechi_core::snapshot;
-use mechi_core::snapshot::build;
+use mechi_core::snapshot::build::Builder;
 use mechi_core::snapshot::chunk::{self, Chunk};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::catalog::{Catalog, Sizes};
@@ -71,15 +71,17 @@ pub(super) fn restores(input: &[u8]) -> bool {
         Err(other) => panic!("a snapshot is damaged or it is not, but {other}"),
     };
     assert_eq!(verified.as_ref(), Some(&manifest), "what is restored was verified");
-    come_back(&disk, &store, &state, catalog, &manifest);
+    come_back(&disk, &store, &state, catalog);
     true
 }
 
 /// Writes the state as a new snapshot and reads that.
-fn come_back(disk: &SimDisk, store: &MemStore, state: &State, mut catalog: Catalog, manifest: &Manifest) {
+fn come_back(disk: &SimDisk, store: &MemStore, state: &State, mut catalog: Catalog) {
     // The state may be one that no member can have; it must be restored all the same.
     let checkpoint = catalog.checkpoint(store, state.to_meta(), state.mvcc.tally()).expect("the store works");
-    let made = build::build(disk, DIR, 9, store, checkpoint, Some(manifest)).expect("what was written is read back");
+    let mut builder = Builder::new(disk.clone(), DIR);
+    checkpoint.read_values(store, |entries| builder.add(entries)).expect("what was restored can be read");
+    let made = builder.finish(9, checkpoint.meta).expect("what was written is read back");
     let again = restore::rebuild(&MemStore::default(), disk, DIR, &made, Sizes::default());
     let (again, _) = again.expect("a snapshot that was made can be read");
     assert_eq!(again.mvcc.recompute_content_sum(), state.mvcc.recompute_content_sum());

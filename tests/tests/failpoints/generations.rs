@@ -12,7 +12,6 @@ use mechi_harness::{files, size};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mvccpb::KeyValue;
 use mechi_server::storage::disk::RealDisk;
-use mechi_server::storage::recovery::SNAP_DIR;
 use mechi_server::storage::recovery::folder::STORE_DIR;
 use mechi_server::storage::store::SledStore;
 use std::sync::Arc;
@@ -37,12 +36,13 @@ const HISTORY: i64 = 200;
 const MEMORY_MIB_MAX: u64 = 290;
 
 /// The places where the member is ended. At `open` it is killed while it starts, and at `any` at a random time.
-const ENDS: [&str; 8] = [
+const ENDS: [&str; 9] = [
     "any",
     "store_before_seal",
     "ckpt_after_flush_before_fsync",
     "store_before_checkpoint",
     "store_after_checkpoint",
+    "ckpt_before_trim",
     "store_mid_merge",
     "engine_after_commit",
     "open",
@@ -158,7 +158,7 @@ async fn watch(client: &mut Client, start: i64, shared: &Shared, last_event: &mu
 
 /// Does the worst that a power cut can do to the generations without a checkpoint, which had no fsync.
 fn cut_power(server: &Server, rng: &mut Rng) {
-    let store = SledStore::new(RealDisk::new(server.data_dir()), STORE_DIR, SNAP_DIR);
+    let store = SledStore::new(RealDisk::new(server.data_dir()), STORE_DIR);
     let sealed = Checkpoint::load(&store).expect("it is intact").map(|found| found.generations).unwrap_or_default();
     for id in store.list().expect("readable").into_iter().filter(|id| sealed.iter().all(|one| one.id() != *id)) {
         for path in files::named(&server.data_dir().join(format!("{STORE_DIR}/{id:08}")), "") {
@@ -224,7 +224,7 @@ async fn kills_and_power_cuts_under_readers_and_watchers_lose_nothing_and_need_n
     }
     let memory = server.memory_mib("VmHWM");
     server.stop().expect("it stops");
-    ["rebuilt", "damaged", "is lost"].iter().for_each(|text| server.never_logged(text));
+    ["rebuilt", "damaged", "has failed"].iter().for_each(|text| server.never_logged(text));
     println!("{kills} kills, {last} revisions, {reads} reads, {watches} watches, at most {memory} MiB");
     assert!(memory <= MEMORY_MIB_MAX, "the member took {memory} MiB");
 }

@@ -2,6 +2,7 @@
 //! during the transfer of a snapshot. `jepsen run --nemesis failpoint` runs all failpoints under load.
 
 mod generations;
+mod migration;
 mod probes;
 mod store;
 mod takeover;
@@ -60,7 +61,7 @@ const THREADS: [(&str, &str); 5] = [
     ("driver", "readindex_after_confirm"),
     ("apply", "apply_before"),
     ("watch", "watch_before_send"),
-    ("keeper", "snap_before_write"),
+    ("keeper", "store_before_checkpoint"),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,14 +128,15 @@ async fn a_panic_in_a_request_fails_only_that_request() {
     server.log_with("a bug at readindex_before_respond");
 }
 
-/// The failpoints between the first piece of a snapshot from another member and its installation, with the action and a text
-/// of the log.
-const TRANSFER: [(&str, &str, &str); 5] = [
+/// The failpoints between the first piece of a snapshot from another member and its installation, with the action and a
+/// text of the log.
+const TRANSFER: [(&str, &str, &str); 6] = [
     ("snap_recv_mid", "panic", "failpoint snap_recv_mid panic"),
     ("snap_recv_before_sync", "panic", "failpoint snap_recv_before_sync panic"),
-    ("snap_recv_before_sync", "return(by a test)", "sync a fetched snapshot: by a test"),
     ("snap_before_apply", "panic", "failpoint snap_before_apply panic"),
     ("snap_after_apply", "panic", "failpoint snap_after_apply panic"),
+    ("store_before_rename", "panic", "failpoint store_before_rename panic"),
+    ("store_after_rename", "panic", "failpoint store_after_rename panic"),
 ];
 
 /// Keys and bytes of their values: several times the log that a member keeps here.
@@ -143,6 +145,11 @@ const VALUE_BYTES: usize = 64 << 10;
 
 /// Keys that one request may put.
 const KEYS_PER_REQUEST: usize = 20;
+
+/// It does not compress, so that a chunk has several parts.
+fn value(round: usize, key: usize) -> Vec<u8> {
+    mechi_harness::rng::Rng::new((round * KEYS + key) as u64).bytes(VALUE_BYTES)
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_ends_in_a_snapshot_transfer_fetches_it_again() {
@@ -155,16 +162,15 @@ async fn a_member_that_ends_in_a_snapshot_transfer_fetches_it_again() {
         // Without a snapshot of its own after each round, the member needs the leader's.
         for first in (0..KEYS).step_by(KEYS_PER_REQUEST) {
             let keys = first..first + KEYS_PER_REQUEST;
-            let values = keys.map(|n| (format!("key/{n}"), vec![round as u8; VALUE_BYTES].into()));
+            let values = keys.map(|n| (format!("key/{n}"), value(round, n).into()));
             put_all(&mut client, values).await.expect("puts");
         }
-        // The leader keeps its whole log until it has two snapshots, and a slow first one may cover all of these puts.
-        until("the leader has two snapshots", async || {
-            let has_two = cluster.members[leader].log().matches("saved snapshot").count() >= 2;
-            if !has_two {
-                client.delete(vec![b'x'; 512 << 10]).await.expect("deletes nothing");
-            }
-            has_two
+        // The checkpoint that trims the log must follow these puts.
+        let checkpoints = || cluster.members[leader].log().matches("saved snapshot").count();
+        let before = checkpoints();
+        until("the leader has two more checkpoints", async || {
+            client.delete(vec![b'x'; 512 << 10]).await.expect("deletes nothing");
+            checkpoints() >= before + 2
         })
         .await;
         member.spawn_with(&[("FAILPOINTS", &format!("{site}={action}"))]).expect("it starts");
@@ -175,5 +181,5 @@ async fn a_member_that_ends_in_a_snapshot_transfer_fetches_it_again() {
     let request = pb::RangeRequest { key: "key/7".into(), serializable: true, ..Default::default() };
     let mut client = member.client().await;
     let found = client.kv.range(request).await.expect("gets").into_inner();
-    assert_eq!(found.kvs[0].value, vec![TRANSFER.len() as u8 - 1; VALUE_BYTES]);
+    assert_eq!(found.kvs[0].value, value(TRANSFER.len() - 1, 7));
 }

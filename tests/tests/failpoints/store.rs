@@ -17,7 +17,7 @@ fn key(n: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_hangs_is_opened_again_in_the_same_process_and_rebuilt_only_after_a_second_hang() {
+async fn a_store_that_hangs_is_opened_again_in_the_same_process_and_is_kept() {
     let cluster = start(1, &["--memory-limit=64MiB"]);
     let server = &cluster.members[0];
     let pid = server.pid();
@@ -27,7 +27,7 @@ async fn a_store_that_hangs_is_opened_again_in_the_same_process_and_rebuilt_only
     }
 
     // While the folder is open, no successor gets its inode.
-    let database = server.data_dir().join("member/store-v3");
+    let database = server.data_dir().join("member/store-v5");
     until("the database has its folder", async || database.exists()).await;
     let first = std::fs::File::open(&database).expect("opens");
     let inode = first.metadata().expect("is open").ino();
@@ -55,7 +55,7 @@ async fn a_store_that_hangs_is_opened_again_in_the_same_process_and_rebuilt_only
             assert!(found.kvs[0].value == vec![n as u8; VALUE_BYTES], "{site}: key {n}");
         }
         let is_kept = database.metadata().is_ok_and(|folder| folder.ino() == inode);
-        assert_eq!(is_kept, lost == 1, "{site}");
+        assert!(is_kept, "{site}");
         println!("{site}: the store hung, and the member served everything again after {:.1?}", began.elapsed());
     }
     assert_eq!(server.pid(), pid);
@@ -95,13 +95,12 @@ async fn while_reads_of_history_wait_for_sled_cached_keys_are_read_written_and_w
     assert!(prost::Message::encoded_len(txn.await.expect("no panic").expect("reads").get_ref()) > VALUE_BYTES);
     lagging.events(3).await;
     server.stop().expect("it stops");
-    server.never_logged("is lost");
+    server.never_logged("has failed");
     server.never_logged("hangs");
 }
 
-/// Without a snapshot, the start after the loss cannot tell from its files that it rebuilds the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_without_a_snapshot_exits_if_its_database_keeps_failing() {
+async fn a_member_exits_if_its_database_keeps_failing() {
     let mut cluster = start(1, &["--store-flush-interval=50ms"]);
     let server = &mut cluster.members[0];
     server.client().await.put("key", "value").await.expect("writes");
@@ -110,5 +109,5 @@ async fn a_member_without_a_snapshot_exits_if_its_database_keeps_failing() {
     // The variable outlives the member's restart of itself.
     server.spawn_with(&[("FAILPOINTS", "engine_before_commit=return(broken)")]).expect("it starts");
 
-    server.fails_with("lost right after it was rebuilt");
+    server.fails_with("has failed right after a restart");
 }

@@ -1,6 +1,6 @@
-//! A running member whose state differs from its log: its checksum shows it, the member keeps its store and
-//! restores its state, and the second time it stops. Also members that all differ, and a data directory that was replaced
-//! by an older copy of itself.
+//! A running member whose state differs from its log: its checksum shows it, the member
+//! restores its state, and the second time it stops. Also members that all differ, and a data directory that was
+//! replaced by an older copy of itself.
 
 use mechi_core::limits::DIGEST_EVERY;
 use mechi_harness::client::Client;
@@ -10,7 +10,6 @@ use mechi_harness::process::Kind;
 use mechi_harness::wait::until;
 use mechi_proto::etcdserverpb as pb;
 use mechi_tests::tamper;
-use std::path::PathBuf;
 
 /// The key that has a wrong value on one member.
 const KEY: &str = "config/limit";
@@ -18,16 +17,15 @@ const KEY: &str = "config/limit";
 /// Concurrent writers; almost every write is a log entry of its own.
 const WRITERS: u64 = 8;
 
-/// The stores that member `n` kept after a divergence.
-fn kept_stores(cluster: &Cluster, n: usize) -> Vec<PathBuf> {
-    let found = files::named(&cluster.members[n].data_dir().join("member"), "");
-    found.into_iter().filter(|path| files::name(path).starts_with("evidence-")).collect()
-}
-
 async fn value(cluster: &Cluster, n: usize) -> bytes::Bytes {
     let mut client = cluster.members[n].client().await;
     let request = pb::RangeRequest { key: KEY.into(), serializable: true, ..Default::default() };
     client.kv.range(request).await.expect("reads").into_inner().kvs[0].value.clone()
+}
+
+/// Whether member `n` has found that its state differs.
+fn has_diverged(cluster: &Cluster, n: usize) -> bool {
+    cluster.members[n].log().contains("this member's state differs from the majority's; its database is replaced")
 }
 
 /// Stops member `n`, changes a value in its store, and starts it again.
@@ -75,28 +73,29 @@ async fn a_diverged_member_is_rebuilt_once_then_stops() {
     tamper(&cluster, wrong).await;
     // Its checksum is wrong from the start; it is the leader when that is found.
     cluster.make_leader(wrong).await.expect("it leads");
-    write_until(&cluster, &others, "the member is rebuilt", async || {
-        !kept_stores(&cluster, wrong).is_empty() && cluster.members[wrong].log().contains("rebuilt")
+    write_until(&cluster, &others, "the member finds the difference", async || has_diverged(&cluster, wrong)).await;
+    until("the member serves again", async || {
+        cluster.members[wrong].log().matches("ready to serve client requests").count() == 2
     })
     .await;
-    let log = cluster.members[wrong].log();
-    assert!(log.contains("this member's state differs from the majority's; it is rebuilt"), "{log}");
     cluster.wait_until_equal().await.expect("all hold the same");
     for n in 0..3 {
         assert_eq!(value(&cluster, n).await, "right", "member {n}");
     }
-    assert_eq!(others.iter().map(|n| kept_stores(&cluster, *n).len()).sum::<usize>(), 0, "the others were right");
+    assert!(!others.iter().any(|n| has_diverged(&cluster, *n)), "the others were right");
     for member in &cluster.members {
         let mut client = member.client().await;
         let alarms = client.alarms().await.expect("answers");
         assert!(alarms.is_empty(), "no alarm: the majority was right: {alarms:?}");
     }
 
+    // Tampering needs a stop, so the new process is told that it follows the restart.
     tamper(&cluster, wrong).await;
+    cluster.members[wrong].must_stop();
+    cluster.members[wrong].spawn_with(&[("MECHI_INHERITED_RESTART", "1")]).expect("it starts");
     write_until(&cluster, &others, "the member stops", async || cluster.ended(wrong).is_some()).await;
     let log = cluster.members[wrong].log();
     assert!(log.contains("differs from the majority's again"), "{log}");
-    assert_eq!(kept_stores(&cluster, wrong).len(), 1, "the first store is kept, nothing is changed");
     let leader = cluster.wait_for_leader(&others).await.expect("the others go on");
     let mut client = cluster.members[leader].client().await;
     until("the others serve without it", async || client.put("goes", "on").await).await;
@@ -116,7 +115,7 @@ async fn two_diverged_members_raise_corrupt_and_stay_unchanged() {
     let is_raised = async || client.alarms().await.is_ok_and(|alarms| alarms.iter().any(is_corrupt));
     write_until(&cluster, &[leader], "CORRUPT is raised", is_raised).await;
     for n in 0..2 {
-        assert!(kept_stores(&cluster, n).is_empty() && cluster.ended(n).is_none(), "nobody can say who is wrong");
+        assert!(!has_diverged(&cluster, n) && cluster.ended(n).is_none(), "nobody can say who is wrong");
         let mut client = cluster.members[n].client().await;
         let refused = client.put("more", "harm").await.expect_err("writes are refused");
         assert_eq!((refused.code(), refused.message()), (tonic::Code::DataLoss, "etcdserver: corrupt cluster"));

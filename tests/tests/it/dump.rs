@@ -5,7 +5,6 @@ use mechi_harness::command::{self, Ran};
 use mechi_harness::files;
 use mechi_harness::fixtures::{client, served};
 use mechi_harness::process::{Kind, Server};
-use mechi_harness::wait::until;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -27,7 +26,7 @@ fn state(folder: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime, u64)> {
     files::walk(folder, |path, about| (files::content(path, about), about.modified().expect("is known"), about.ino()))
 }
 
-/// A stopped member with entries of many kinds in its log.
+/// A running member with entries of many kinds in its log.
 async fn filled() -> Server {
     let (server, client) = served(Kind::Mechi).await;
     client.lease_grant(600, 0xabc).await.expect("grants");
@@ -40,13 +39,13 @@ async fn filled() -> Server {
     client.put("gone", "1").await.expect("writes");
     client.delete("gone").await.expect("deletes");
     client.compact(3).await.expect("compacts");
-    server.stop().expect("stops");
     server
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_shows_a_member_without_changing_it() {
     let server = filled().await;
+    server.must_stop();
     let before = state(&server.data_dir());
     let shown = dump(&server, "--values -w json --keys");
     assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{}", shown.out);
@@ -108,6 +107,8 @@ async fn a_dump_refuses_a_running_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_names_the_place_of_damage() {
     let server = filled().await;
+    // After a stop, the checkpoint would cover the damage.
+    server.must_kill();
     let wal = server.data_dir().join("member/wal");
     let segment = |name: &str| wal.join(Path::new(name).file_name().expect("a file"));
     // Damages the batch with `large`, in the middle of the committed entries.
@@ -142,23 +143,14 @@ async fn a_dump_names_the_place_of_damage() {
     assert_eq!(dump(&server, "--store").code, Some(0), "the store is whole");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_dump_shows_each_chunk_of_a_snapshot() {
-    let server = Server::mechi(&["--snapshot-log-bytes=1MiB", "--store-flush-interval=200ms"]).started();
-    let client = client(&server).await;
-    until("a snapshot is saved", async || {
-        client.put("k", vec![b'x'; 100_000]).await.expect("writes");
-        let version = client.get("k").await.expect("reads").expect("is there").version;
-        client.put(format!("key/{version}"), "v").await.expect("writes");
-        server.log().contains("saved snapshot")
-    })
-    .await;
-    server.stop().expect("stops");
+#[test]
+fn a_dump_shows_each_chunk_of_an_older_versions_snapshot() {
+    let server = mechi_tests::released::v0_4_0::AGED.member(&[]);
     let shown = dump(&server, "--snapshots --keys -w json");
     assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{}", shown.out);
     let chunks = facts(&shown, "chunk");
     assert!(!chunks.is_empty() && chunks.iter().all(|chunk| chunk["sum"] == "right"), "{}", shown.out);
-    assert!(facts(&shown, "key").iter().any(|key| key["key"] == "\"k\""), "{}", shown.out);
+    assert!(!facts(&shown, "key").is_empty(), "{}", shown.out);
     assert!(facts(&shown, "state")[0]["revision"].as_i64() > Some(1));
 
     let file = chunks.last().expect("is not empty")["file"].as_str().expect("text").to_owned();

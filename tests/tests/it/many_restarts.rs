@@ -1,5 +1,5 @@
-//! Disk use does not grow with the number of starts; after every second one, the member is killed. The time of a start is
-//! printed.
+//! Disk use does not grow with the number of starts; after every second one, the member is killed. The time of a start
+//! is printed.
 //!
 //! CI starts the member with one key, the long tier with 1 GiB. `MECHI_DATA_MIB` sets another size.
 
@@ -25,9 +25,6 @@ const UNMERGED_MAX: u64 = 4;
 /// The largest size of the database, in percent of the data. Values of [`VALUE_BYTES`] take 113 %.
 const DATABASE_PERCENT_MAX: u64 = 114;
 
-/// The same for the snapshots, which share their chunks.
-const SNAPSHOTS_PERCENT_MAX: u64 = 101;
-
 /// Disk use after a start, and how long the start took.
 struct Start {
     bytes: u64,
@@ -41,18 +38,16 @@ struct Start {
 struct DiskUse {
     total: u64,
     database: u64,
-    snapshots: u64,
 }
 
 impl DiskUse {
     fn of(server: &Server) -> Self {
-        let folder = |name| disk_bytes(&server.data_dir().join(name));
-        Self { total: server.disk_bytes(), database: folder(STORE_DIR), snapshots: folder("member/snap") }
+        Self { total: server.disk_bytes(), database: disk_bytes(&server.data_dir().join(STORE_DIR)) }
     }
 
     /// Mainly the WAL and the ballast.
     fn rest(&self) -> u64 {
-        self.total.saturating_sub(self.database + self.snapshots)
+        self.total.saturating_sub(self.database)
     }
 }
 
@@ -64,23 +59,6 @@ fn median(starts: &[Start]) -> Start {
         all.swap_remove(starts.len() / 2)
     }
     Start { bytes: of(starts, |it| it.bytes), rest: of(starts, |it| it.rest), took: of(starts, |it| it.took) }
-}
-
-/// Waits until the snapshots have reached `mib`. A snapshot gives way to other work, so on a busy machine only its
-/// progress has a time limit.
-async fn wait_for_snapshot(server: &Server, mib: u64) {
-    // The member may first remove what its interrupted snapshots have left.
-    let steps_max = 2 * mib;
-
-    for _ in 0..steps_max {
-        let before = DiskUse::of(server).snapshots;
-        if before >= mib * MIB {
-            return;
-        }
-
-        let has_progressed = |bytes: u64| bytes >= mib * MIB || bytes.abs_diff(before) >= MIB;
-        until("the snapshot makes progress", async || has_progressed(DiskUse::of(server).snapshots)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,16 +106,10 @@ async fn disk_use_stays_flat_over_many_restarts() {
         return until("disk use falls to that of the first starts", async || server.disk_bytes() <= settled_max).await;
     }
 
-    // The restarts interrupt the snapshot of the data, so the first starts are a baseline only for the other files.
-    wait_for_snapshot(&server, mib).await;
-    let bound = |percent: u64| (mib * percent / 100 + EMPTY_MIB) * MIB;
-    until("the database and the snapshots each hold the data once, and the other files have not grown", async || {
+    let database_max = (mib * DATABASE_PERCENT_MAX / 100 + EMPTY_MIB) * MIB;
+    until("the database holds the data once, and the other files have not grown", async || {
         let used = DiskUse::of(&server);
-        // The data does not compress, so smaller snapshots are unfinished, and would meet any upper bound.
-        let fits = used.snapshots >= mib * MIB
-            && used.database <= bound(DATABASE_PERCENT_MAX)
-            && used.snapshots <= bound(SNAPSHOTS_PERCENT_MAX)
-            && used.rest() <= first.rest + MIB;
+        let fits = used.database <= database_max && used.rest() <= first.rest + MIB;
         fits.then_some(()).ok_or(used)
     })
     .await;

@@ -1,19 +1,19 @@
-//! Restarts: the database is reused, or rebuilt from snapshot and WAL if it is lost; and the WAL stays bounded.
+//! Restarts: the database is reused, or replaced if it is lost; and the WAL stays bounded.
 
 use mechi_harness::client::Client;
 use mechi_harness::cluster::Cluster;
+use mechi_harness::files;
 use mechi_harness::fill::churn;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server, start_all};
 use mechi_harness::rng::Rng;
 use mechi_harness::wait::until;
-use mechi_harness::{files, size};
 use mechi_proto::etcdserverpb as pb;
 use mechi_server::storage::recovery::folder::STORE_DIR;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// MiB of each step of a load: more than the 64 MiB of log after which a snapshot is due.
@@ -22,9 +22,9 @@ const STEP_MIB: u64 = 72;
 /// Steps of a load; without a trim, they would fill more than [`SEGMENTS_MAX`] segments.
 const STEPS: usize = 4;
 
-/// Log segments of 32 MiB in use after a snapshot. The log is kept from the older of two snapshots on: at most one step up to
-/// the newer one, and 48 MiB after that, since the next is due after 64. It begins and ends within a segment.
-const SEGMENTS_MAX: usize = 5;
+/// Log segments of 32 MiB in use after a checkpoint: less than the 64 MiB that call for the next one, which begin and
+/// end within a segment.
+const SEGMENTS_MAX: usize = 3;
 
 /// Free segments: two in reserve, and a trimmed one; some may just be created or removed.
 const FREE_MIN: usize = 1;
@@ -59,9 +59,9 @@ async fn look(server: &Server) -> Seen {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_lost() {
+async fn the_store_survives_stops_and_kills_and_is_rebuilt_if_the_wal_has_everything() {
     let server = Server::mechi(&[]).started();
-    churn(&server.endpoint(), 4, 1).await;
+    server.client().await.put("key", "value").await.expect("puts");
     let before = look(&server).await;
 
     server.must_stop();
@@ -90,24 +90,10 @@ fn damage_first_value(server: &Server, before: &Seen) {
     fs::remove_file(log.with_file_name("seal")).expect("removable");
 }
 
-/// Only the WAL has the value: the member restarts itself, and rebuilds its database.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_value_that_no_snapshot_has_is_never_served() {
-    let server = Server::mechi(&[]).started();
-    churn(&server.endpoint(), 4, 1).await;
-    let before = look(&server).await;
-    server.must_stop();
-    damage_first_value(&server, &before);
-    server.spawn_only().expect("mechi starts again");
-    assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
-    server.wait_ready().expect("it serves");
-    assert_eq!(look(&server).await, before);
-}
-
 /// The failure of the start's proposal races with the request to reopen, so the test repeats the start.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_loses_its_database_while_it_waits_for_a_quorum_rebuilds_it() {
-    let cluster = Cluster::start(Kind::Mechi, 2, &[]).expect("they start");
+async fn a_member_that_loses_its_database_while_it_waits_for_a_quorum_never_serves_the_damaged_value() {
+    let cluster = Cluster::start(Kind::Mechi, 3, &[]).expect("they start");
     let server = &cluster.members[0];
     churn(&server.endpoint(), 4, 1).await;
     let before = look(server).await;
@@ -115,16 +101,16 @@ async fn a_member_that_loses_its_database_while_it_waits_for_a_quorum_rebuilds_i
     damage_first_value(server, &before);
     let damaged = server.home.join("damaged");
     files::copy(&server.data_dir(), &damaged);
-    for _ in 0..10 {
-        if server.pid().is_some() {
-            server.must_kill();
-        }
+
+    for _ in 0..3 {
         files::copy(&damaged, &server.data_dir());
         server.spawn_only().expect("mechi starts again");
-        assert!(server.log_with(r#""boot":3"#).contains("the sled database is lost"));
+        assert!(server.log_with("asks its peers for a repair").contains("the sled database has failed"));
+        server.must_kill();
     }
-    cluster.spawn(1).expect("starts");
-    server.wait_ready().expect("it serves");
+
+    start_all(&cluster.members[1..]).expect("they serve");
+    server.spawn().expect("it serves");
     assert_eq!(look(server).await, before);
 }
 
@@ -161,7 +147,7 @@ async fn the_database_of_another_cluster_is_rebuilt_if_its_id_shows_that_and_els
     fs::remove_dir_all(&store).expect("removes");
     fs::rename(twin, &store).expect("moves");
     let refused = files::walk(&own.data_dir(), files::content);
-    own.refuses("move member/store-v3 out of the data directory");
+    own.refuses("founded apart");
     assert!(files::walk(&own.data_dir(), files::content) == refused, "the refused start has changed files");
     fs::rename(&store, own.home.join("moved")).expect("moves");
     own.spawn().expect("mechi starts again");
@@ -233,61 +219,25 @@ async fn the_log_stays_bounded_under_load() {
         churn(&server.endpoint(), STEP_MIB, 100 + step as u64).await;
         let revision = client.get("churn/00").await.expect("reads").header.expect("a header").revision;
         client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacts");
-        let kept = until(&format!("the log is trimmed after step {step}"), async || {
+        until(&format!("the log is trimmed after step {step}"), async || {
             let kept = Kept::look(&server);
             if kept.is_bounded(step) { Ok(kept) } else { Err(kept) }
         })
         .await;
-        // One snapshot each time one is due, and no more.
-        assert!(kept.snapshots <= 2 * step, "step {step} of {STEPS}: {kept:?}");
     }
     stop.store(true, Ordering::Relaxed);
     println!("log: {} puts beside", putting.await.expect("no panic"));
     let kept = Kept::look(&server);
     assert_ne!(kept.oldest, first_segment, "the oldest segment is still there: {kept:?}");
-    let snap = files::named(&member(&server).join("snap"), "");
-    assert!(snap.len() >= 2, "manifest and chunk: {snap:?}, {kept:?}");
 
-    // Snapshot and log are sufficient.
     let before = look(&server).await;
+    server.restart();
+    assert_eq!(look(&server).await, before);
+
+    // The WAL alone no longer has everything.
     server.must_kill();
     remove_store(&server);
-    let began = Instant::now();
-    server.spawn().expect("mechi starts from snapshot and WAL");
-    println!("rebuilt from snapshot and WAL in {:.1?}", began.elapsed());
-    assert!(rebuilt(&server));
-    assert_eq!(look(&server).await, before);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_kill_during_a_snapshot_loses_nothing() {
-    let server = Server::mechi(&[]).started();
-    let mut rng = Rng::new(11);
-    let (mut half_written, mut newest) = (0, 0);
-    let rounds = size::scaled(2, 6);
-    for round in 0..rounds {
-        // 70 MiB of log make a snapshot due, and the kill comes while it is made.
-        let snap = member(&server).join("snap");
-        let known = files::named(&snap, "");
-        churn(&server.endpoint(), 70, 200 + round).await;
-        // Only chunks of this round's snapshot are new; it may be complete already.
-        until("a snapshot begins", async || files::named(&snap, "").iter().any(|name| !known.contains(name))).await;
-        let before = look(&server).await;
-        std::thread::sleep(Duration::from_millis(rng.below(30)));
-        server.must_kill();
-        half_written += u64::from(!files::named(&snap, ".tmp").is_empty());
-        if rng.chance(50) {
-            remove_store(&server);
-        }
-        server.spawn().expect("mechi starts again");
-        let after = look(&server).await;
-        assert_eq!(after, before);
-        assert!(after.revision >= newest);
-        newest = after.revision;
-        let mut client = server.client().await;
-        client.kv.compact(pb::CompactionRequest { revision: newest, physical: false }).await.expect("compacts");
-    }
-    println!("kill in a snapshot: {rounds} rounds, {half_written} with a half-written file");
+    server.refuses("store-v5 is missing");
 }
 
 /// etcd #17780: the revision was that of the newest remaining key, so a crash during the compaction that removed the

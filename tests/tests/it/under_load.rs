@@ -105,38 +105,6 @@ async fn a_member_that_lags_catches_up_from_the_wal_of_any_other_member_which_ho
     late.never_logged("receiving database snapshot");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_was_sent_and_then_replaced_is_removed_without_further_writes() {
-    let cluster = Cluster::direct(Kind::Mechi, None, 3, &["--snapshot-log-bytes=1MiB"]).expect("they start");
-    let follower = &cluster.members[(cluster.leader().await.expect("a leader") + 1) % 3];
-
-    // The leader may still have the entries that the follower lacks, so not every round installs a snapshot.
-    for _ in 0..30 {
-        follower.must_stop();
-        let leader = &cluster.members[cluster.leader().await.expect("a leader")];
-        let mut client = leader.client().await;
-        make_two_snapshots(leader, &mut client).await;
-
-        follower.spawn().expect("starts");
-        follower.call(async |mut client| client.get("key").await).await;
-        if !leader.log().contains("sent database snapshot") {
-            continue;
-        }
-
-        make_two_snapshots(leader, &mut client).await;
-        let snapshot_count = || files::named(&leader.data_dir().join("member/snap"), ".snap").len();
-
-        // On a slow machine, the pin may have ended before the last snapshot, which has then removed the sent one.
-        if snapshot_count() <= 2 {
-            continue;
-        }
-
-        until("the leader keeps only its newest snapshots", async || (1..=2).contains(&snapshot_count())).await;
-        return;
-    }
-    panic!("no verdict: no sent snapshot has outlasted two newer ones");
-}
-
 async fn make_two_snapshots(server: &Server, client: &mut Client) {
     // Without compaction, each snapshot would be larger than the last.
     let revision = until("a put", async || client.put("key", "").await).await;

@@ -3,8 +3,8 @@
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::counter::Counter;
 use mechi_harness::fill::churn;
-use mechi_harness::process::Kind;
-use mechi_harness::{command, oracle, wait};
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::{command, files, oracle, wait};
 use std::path::Path;
 
 /// The number of keys that `churn` has written.
@@ -18,7 +18,16 @@ fn replace(cluster: &mut Cluster, n: usize, program: &Path) {
     let member = &mut cluster.members[n];
     member.stop().expect("it runs");
     member.never_logged("panicked");
-    member.swap(program);
+    swap(member, program);
+}
+
+/// Starts a stopped member with another program, after the step that the last release needs.
+fn swap(member: &mut Server, program: &Path) {
+    if program == oracle::mechi() {
+        member.swap(program);
+    } else {
+        mechi_tests::released::go_back(member, program);
+    }
     member.wait_ready().expect("the other version serves");
 }
 
@@ -35,8 +44,7 @@ async fn a_running_cluster_of_the_last_release_is_upgraded_and_goes_back_one_mem
         // One member changes its version after a kill, and then needs a snapshot from the other version.
         cluster.members[2].must_kill();
         churn(&cluster.members[0].endpoint(), 4, round as u64).await;
-        cluster.members[2].swap(program);
-        cluster.members[2].wait_ready().expect("the other version serves");
+        swap(&mut cluster.members[2], program);
 
         for member in 0..2 {
             counter.goes_on(10).await;
@@ -48,6 +56,18 @@ async fn a_running_cluster_of_the_last_release_is_upgraded_and_goes_back_one_mem
     counter.finish(&cluster.members).await;
     cluster.wait_until_equal().await.expect("all members hold the same");
     assert_eq!(churned(&cluster).await, 32);
+}
+
+#[test]
+fn the_last_release_refuses_a_migrated_directory_and_changes_nothing() {
+    let Some(released) = oracle::released_mechi() else { return };
+    let mut server = mechi_tests::released::v0_4_0::AGED.member(&[]).started();
+    server.must_stop();
+
+    let before = files::walk(&server.data_dir(), files::content);
+    server.program = Some(released);
+    server.refuses("newer");
+    assert!(files::walk(&server.data_dir(), files::content) == before, "the refused start has changed files");
 }
 
 #[test]

@@ -126,6 +126,15 @@ pub fn context(error: io::Error, verb: &str, path: &str) -> io::Error {
     io::Error::new(error.kind(), format!("{verb} {path}: {error}"))
 }
 
+/// A file that has failed a check.
+#[derive(Debug)]
+pub struct Damage {
+    /// The file's path.
+    pub path: String,
+    /// What is wrong with it.
+    pub error: Fatal,
+}
+
 /// Turns an I/O error into one that stops this member.
 pub fn fatal(context: impl Into<String>) -> impl FnOnce(io::Error) -> Fatal {
     |source| Fatal::Io { context: context.into(), source }

@@ -53,6 +53,9 @@ const MEMBER_FILES: [&str; 13] = [
     "unsynced",
 ];
 
+/// The files of a database, beside its generations.
+const DATABASE_FILES: [&str; 4] = ["checkpoint", "checkpoint-copy", "suspect", "diverged"];
+
 /// The files of `join/`.
 const JOIN_FILES: [&str; 8] = [
     "flags.json",
@@ -85,7 +88,8 @@ impl Folder {
             (Self::Member, "wal") | (Self::Wal, "damaged") => Some(Self::Wal),
             (Self::Member, "snap" | "fetched") | (Self::Scratch, "snap") => Some(Self::Snapshots),
             (Self::Member, "salvage") => Some(Self::Scratch),
-            (Self::Member, _) if is_database(name) || is_aside(name) || is_diverged(name) => Some(Self::Database),
+            (Self::Member, "received") => Some(Self::Database),
+            (Self::Member, _) if is_database(name) || is_aside(name) => Some(Self::Database),
             (Self::Scratch, "store" | "copy") | (Self::Takeover, "store") => Some(Self::Database),
             (Self::Database, _) if generation(name).is_some() => Some(Self::Generation),
             (Self::Database | Self::Generation, "blobs") => Some(Self::Blobs),
@@ -99,7 +103,7 @@ impl Folder {
             Self::Member => MEMBER_FILES.contains(&name),
             Self::Wal => is_segment(name) || is_spare(name) || ["vouched", "pair", "member-tag"].contains(&name),
             Self::Snapshots => is_manifest(name) || is_chunk(name),
-            Self::Database => ["checkpoint", "checkpoint-copy"].contains(&name) || Self::Generation.has_file(name),
+            Self::Database => DATABASE_FILES.contains(&name) || Self::Generation.has_file(name),
             Self::Generation => ["db", "conf", "seal"].contains(&name) || is_page_table(name),
             Self::Blobs => is_decimal(name),
             Self::Import => name == "restored.db",
@@ -196,17 +200,13 @@ pub fn is_chunk(name: &str) -> bool {
 
 /// Whether this names the database folder of any release. Version 0.1.0 put the machine's boot id into the name.
 pub fn is_database(name: &str) -> bool {
-    name.strip_prefix("store-").is_some_and(|rest| rest == "v3" || is_hex_name(rest, &[8, 4, 4, 4, 12], ""))
+    name.strip_prefix("store-")
+        .is_some_and(|rest| ["v3", "v5"].contains(&rest) || is_hex_name(rest, &[8, 4, 4, 4, 12], ""))
 }
 
-/// Whether this names a database that was set aside.
+/// Whether this names a database that was set aside. 0.4.0 named one that differed from the majority's `evidence-N`.
 pub fn is_aside(name: &str) -> bool {
-    name.strip_prefix("aside-").is_some_and(is_decimal)
-}
-
-/// Whether this names a database that differed from the majority's.
-pub fn is_diverged(name: &str) -> bool {
-    name.strip_prefix("evidence-").is_some_and(is_decimal)
+    name.strip_prefix("aside-").or_else(|| name.strip_prefix("evidence-")).is_some_and(is_decimal)
 }
 
 /// Parses the name of a generation's folder, and returns the generation's id.

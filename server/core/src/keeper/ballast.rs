@@ -1,6 +1,6 @@
 //! The ballast: a file that keeps other programs from taking the last space of the disk.
 //!
-//! Work that frees space needs temporary space first, for example for a new snapshot. The keeper shrinks the ballast by
+//! Work that frees space needs temporary space first, for example for a merge. The keeper shrinks the ballast by
 //! as much as that work needs, and grows it again afterwards.
 //!
 //! Another program that is still writing would take the released space, and the database would then fail in the middle
@@ -70,7 +70,7 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Whether `bytes` would fit if the whole ballast were released.
-    pub(super) fn fits_with_ballast(&self, host: &impl Host, bytes: u64) -> bool {
+    fn fits_with_ballast(&self, host: &impl Host, bytes: u64) -> bool {
         let space = host.free_space();
         self.missing_bytes(space, bytes) <= space.ballast
     }
@@ -118,9 +118,7 @@ impl<D: Disk> Keeper<D> {
         let Some(free_bytes) = usage.space.data else { return };
         let now = host.now();
 
-        // A snapshot claims ballast chunk by chunk, so its own chunks must not look like another program's files.
-        // Flushes and merges claim all their space before they write.
-        let available_bytes = free_bytes.saturating_add(usage.space.ballast + self.snapshotting.written_bytes());
+        let available_bytes = free_bytes.saturating_add(usage.space.ballast);
         self.ballast.observe(available_bytes, self.policy.ballast_step());
 
         if free_bytes < self.probe_bytes() / 2 {

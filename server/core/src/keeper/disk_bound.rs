@@ -10,7 +10,7 @@ use super::{Event, Host, Keeper};
 use crate::disk::Disk;
 use crate::input::Room;
 use crate::limits::{BALLAST_BYTES_USUAL, DISK_COPIES, DISK_LIVE_MULTIPLE, WAL_LIVE_MULTIPLE};
-use crate::snapshot::manifest::Manifest;
+use crate::store::catalog::Catalog;
 use std::time::Duration;
 
 /// The files are near a bound if less than 1/n of the bound is left.
@@ -25,9 +25,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two reports of an idle member whose room does not change.
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The fixed part of the bounds is at least this multiple of `--snapshot-log-bytes`. That covers the WAL before the
-/// newest snapshot, and the WAL that accumulates after it if the next snapshot is late.
-const SNAPSHOT_LOG_MULTIPLE: u64 = 6;
+/// The fixed part of the bounds is at least this multiple of `--snapshot-log-bytes`. That covers the WAL that members
+/// that lag need, and the WAL that accumulates if a checkpoint is late.
+const CHECKPOINT_LOG_MULTIPLE: u64 = 6;
 
 /// The state of the bounds between two steps.
 pub(super) struct DiskBound {
@@ -47,14 +47,13 @@ pub(super) struct RoomBelowBounds {
     writable: u64,
     /// Whether one of the bounds is near.
     pub(super) is_near: bool,
-    /// Whether three snapshots at once (the two kept ones and the next) would bring the files near their total bound.
-    pub(super) is_near_with_third_snapshot: bool,
 }
 
 impl DiskBound {
-    /// Recovers the peak from before the restart, using the sizes of the existing `snapshots`.
-    pub(super) fn new(snapshots: &[Manifest]) -> Self {
-        let peak_bytes = snapshots.iter().map(|manifest| manifest.tally.bytes).max().unwrap_or(0);
+    /// Recovers the peak from before the restart, as far as the generations still have its records.
+    pub(super) fn new(catalog: &Catalog) -> Self {
+        let peak_bytes =
+            catalog.generations().map(|generation| generation.live_bytes() + generation.dead_bytes()).sum();
         Self { peak_bytes, last_report: None }
     }
 
@@ -89,21 +88,13 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Updates the peak, and compares the files with the bounds. The next flush, merge and snapshot are treated as if
+    /// Updates the peak, and compares the files with the bounds. The next flush and merge are treated as if
     /// they were already on disk.
     pub(super) fn room_below_bounds(&mut self, host: &impl Host, usage: &Usage) -> RoomBelowBounds {
         // Compacted revisions count as live while an open view still needs them: a slow reader must not stop writes.
         self.bound.peak_bytes = self.bound.peak_bytes.max(self.unsweepable_bytes(usage));
         let total_max = self.bound_bytes(DISK_LIVE_MULTIPLE);
         let wal_max = self.bound_bytes(WAL_LIVE_MULTIPLE);
-
-        // The older snapshot can be removed before the next one begins.
-        let next_snapshot = usage.live_bytes + usage.unreclaimed_bytes;
-        let removable = match &self.snapshots[..] {
-            [older, _] if !self.snapshotting.is_building() => older.bytes().min(next_snapshot),
-            _ => 0,
-        };
-        let snapshots = self.snapshots.iter().map(Manifest::bytes).sum::<u64>() + next_snapshot - removable;
 
         // The database's files are about an eighth larger than its blocks.
         let blocks = host.catalog().disk_bytes_max() + usage.unflushed_bytes;
@@ -113,18 +104,17 @@ impl<D: Disk> Keeper<D> {
         let wal = host.wal_bytes() + self.policy.disk_spare_bytes;
         let extra_ballast = self.policy.ballast_for(self.bound.peak_bytes).saturating_sub(BALLAST_BYTES_USUAL);
 
-        let total_left = total_max.saturating_sub(snapshots + database + wal + extra_ballast);
+        let total_left = total_max.saturating_sub(database + wal + extra_ballast);
         let wal_left = wal_max.saturating_sub(wal);
         RoomBelowBounds {
             writable: (total_left / DISK_COPIES).min(wal_left),
             is_near: total_left < total_max / NEAR_FRACTION || wal_left < wal_max / NEAR_FRACTION,
-            is_near_with_third_snapshot: total_left.saturating_sub(removable) < total_max / NEAR_FRACTION,
         }
     }
 
     /// Computes a bound: a fixed amount, plus `multiple` times the peak size of the live data.
     fn bound_bytes(&self, multiple: u64) -> u64 {
-        let log_bytes = self.policy.snapshot_log_bytes.saturating_mul(SNAPSHOT_LOG_MULTIPLE);
+        let log_bytes = self.policy.checkpoint_log_bytes.saturating_mul(CHECKPOINT_LOG_MULTIPLE);
         let fixed_bytes = self.policy.disk_fixed_bytes.max(log_bytes);
         fixed_bytes.saturating_add(self.bound.peak_bytes.saturating_mul(multiple))
     }

@@ -1,7 +1,7 @@
 //! Decides when to flush changes to the database, and writes the flush slice by slice.
 //!
 //! The WAL already makes a change durable. Flushing it allows its value to be evicted from memory. A flush may end with
-//! a checkpoint, which shortens the next replay, frees merged generations, and can become a snapshot.
+//! a checkpoint, which lets the WAL be trimmed, and frees merged generations.
 //!
 //! The database does not survive a full disk. So a flush begins only if all of it fits, and it ends early if another
 //! program takes the space meanwhile.
@@ -13,7 +13,6 @@ use crate::disk::Disk;
 use crate::flush::Flush;
 use crate::outcome::Fatal;
 use crate::store::Store;
-use crate::store::checkpoint::Checkpoint;
 use crate::store::generation::Generation;
 use crate::types::Index;
 use std::time::Duration;
@@ -60,18 +59,14 @@ impl<D: Disk> Keeper<D> {
             }
         }
 
-        if let Some(checkpoint) = self.flush_slice(host)?
-            && self.snapshotting.wanted_at.is_some_and(|index| checkpoint.meta.applied_index >= index)
-        {
-            self.begin_snapshot(host, checkpoint, usage)?;
-        }
+        self.flush_slice(host)?;
         Ok(true)
     }
 
     /// Whether the first flush after the start must wait for the sweep.
     ///
     /// A replay does not sweep, so it may leave far more compacted revisions than live ones. If they were flushed, they
-    /// would fill the database and the next snapshot, and throttle writes.
+    /// would fill the database, and throttle writes.
     pub(super) fn flush_awaits_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
         let avoidable_bytes = usage.unflushed_bytes.min(usage.unreclaimed_bytes);
         if self.flushing.has_flushed_or_swept || avoidable_bytes < self.policy.flush_bytes {
@@ -93,12 +88,11 @@ impl<D: Disk> Keeper<D> {
             return Ok(None);
         }
 
-        let checkpoint = self.flush_until(host, deadline)?;
-        Ok(checkpoint.map(|checkpoint| checkpoint.meta.applied_index))
+        self.flush_until(host, deadline)
     }
 
     fn next_flush_kind(&self, host: &impl Host, usage: &Usage) -> FlushKind {
-        if !self.wants_checkpoint(host) {
+        if !self.is_checkpoint_due(host, usage) {
             return FlushKind::Plain;
         }
 
@@ -106,16 +100,6 @@ impl<D: Disk> Keeper<D> {
         // spend the ballast on records that are about to be removed.
         let is_swept = usage.unreclaimed_bytes == 0 || self.sweeping.is_held_back;
         if is_swept { FlushKind::CheckpointWithBallast } else { FlushKind::Checkpoint }
-    }
-
-    fn wants_checkpoint(&self, host: &impl Host) -> bool {
-        if self.snapshotting.wanted_at.is_some() {
-            return true;
-        }
-
-        // A merge can replace a damaged generation only after a checkpoint has closed it.
-        let catalog = host.catalog();
-        catalog.wants_checkpoint() || self.repairs.generations.iter().any(|id| catalog.is_open(*id))
     }
 
     /// Whether the unflushed changes are old or large enough for a flush, or must leave memory.
@@ -141,8 +125,6 @@ impl<D: Disk> Keeper<D> {
         };
         self.lacks_room = !has_room;
         if !has_room {
-            // The next step plans the snapshot again if it is still due.
-            self.snapshotting.wanted_at = None;
             return false;
         }
 
@@ -154,8 +136,8 @@ impl<D: Disk> Keeper<D> {
         true
     }
 
-    /// Writes slices until the flush ends or the `deadline` passes. Returns the flush's checkpoint, if it has made one.
-    fn flush_until(&mut self, host: &impl Host, deadline: Duration) -> Result<Option<Checkpoint>, Fatal> {
+    /// Writes slices until the flush ends or the `deadline` passes. Returns the index of its checkpoint, if any.
+    fn flush_until(&mut self, host: &impl Host, deadline: Duration) -> Result<Option<Index>, Fatal> {
         let mut checkpoint = None;
         while self.is_flushing() && host.now() < deadline {
             checkpoint = self.flush_slice(host)?;
@@ -163,8 +145,8 @@ impl<D: Disk> Keeper<D> {
         Ok(checkpoint)
     }
 
-    /// Writes one slice of the flush in progress. Returns the flush's checkpoint once that is committed.
-    fn flush_slice(&mut self, host: &impl Host) -> Result<Option<Checkpoint>, Fatal> {
+    /// Writes one slice of the flush in progress. Returns the index of its checkpoint once that is committed.
+    fn flush_slice(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
         let mut flush = self.flushing.flush.take().expect("a flush is in progress");
 
         // If another program has taken the space, end the flush early. It cannot wait for space, because the sweep,
@@ -177,7 +159,7 @@ impl<D: Disk> Keeper<D> {
 
         let began = host.now();
         let slice = flush.slice(&host.state().mvcc);
-        let Some(entries) = slice else { return commit_flush(host, flush, began) };
+        let Some(entries) = slice else { return self.commit_flush(host, flush, began) };
         host.catalog_mut().append(host.store(), &entries)?;
         host.report(Event::Written(host.now() - began));
 
@@ -185,23 +167,24 @@ impl<D: Disk> Keeper<D> {
         self.files.disk.give_way();
         Ok(None)
     }
-}
 
-/// Ends a flush after its last slice, and commits its checkpoint if it has one.
-fn commit_flush(host: &impl Host, flush: Flush, began: Duration) -> Result<Option<Checkpoint>, Fatal> {
-    let store = host.store();
-    let revision = flush.revision();
-    let checkpoint = flush.finish(&mut host.catalog_mut(), store)?;
+    /// Ends a flush after its last slice, and commits its checkpoint if it has one.
+    fn commit_flush(&mut self, host: &impl Host, flush: Flush, began: Duration) -> Result<Option<Index>, Fatal> {
+        let store = host.store();
+        let revision = flush.revision();
+        let checkpoint = flush.finish(&mut host.catalog_mut(), store)?;
+        let index = checkpoint.as_ref().map(|checkpoint| checkpoint.index());
 
-    let newest_generation = host.catalog().generations().next_back().map(Generation::id);
-    if let Some(checkpoint) = &checkpoint {
-        checkpoint.commit(store)?;
-    } else if let Some(id) = newest_generation {
-        store.flush(id)?;
+        let newest_generation = host.catalog().generations().next_back().map(Generation::id);
+        if let Some(checkpoint) = checkpoint {
+            self.commit_checkpoint(host, checkpoint)?;
+        } else if let Some(id) = newest_generation {
+            store.flush(id)?;
+        }
+        host.report(Event::Written(host.now() - began));
+
+        // Only now can the database serve the values, so only now may they be evicted.
+        host.with_mvcc(|mvcc| mvcc.set_flushed(revision));
+        Ok(index)
     }
-    host.report(Event::Written(host.now() - began));
-
-    // Only now can the database serve the values, so only now may they be evicted.
-    host.with_mvcc(|mvcc| mvcc.set_flushed(revision));
-    Ok(checkpoint)
 }

@@ -1,13 +1,9 @@
 //! Keeps a member from filling its own disk, and lets it free space on a disk that another program has filled.
 //!
-//! Everything that frees space needs temporary space first: trimming the WAL requires a new snapshot, and removing
-//! generations requires a merge and a checkpoint. So *growth*, meaning writes that add data, must leave four *reserves*
-//! free. They are for the next flush, the next snapshot, the [ballast](super::ballast), and *upkeep* (room in the WAL
-//! for deletes).
-//!
-//! A compaction can touch every chunk, so the snapshot's reserve is usually a whole snapshot. While the WAL is small, a
-//! snapshot would free little, and a smaller reserve suffices. It covers the chunks that are already known to need
-//! rewriting, and at least half a snapshot.
+//! Work that frees space needs temporary space first: a flush before the WAL is trimmed, and a merge before generations
+//! are removed. So *growth*, meaning writes that add data, must leave four *reserves* free. They are for the next
+//! flush, the [ballast](super::ballast), *upkeep* (room in the WAL for deletes), and a second database. That last one
+//! holds a peer's snapshot while it arrives, or the generations of a pinned checkpoint.
 //!
 //! When no room is left, writes wait for the keeper. If that does not help soon, the member is *short* of room: it
 //! refuses growth, but lets all other entries, such as deletes, proceed again.
@@ -18,14 +14,11 @@ use crate::disk::Disk;
 use crate::input::Room;
 use crate::limits::{DISK_COPIES, DISK_OVERHEAD_SEGMENTS};
 use crate::store::generation::Generation;
-use crate::types::Revision;
 use std::time::Duration;
 
-/// On a tight disk, a snapshot is due once the WAL reaches 1/n of the size of the live data.
-const TIGHT_LOG_FRACTION: u64 = 8;
-
-/// The WAL takes space in whole segments, so deletes wait this many segments before they would take a snapshot's room.
-const SNAPSHOT_MARGIN_SEGMENTS: u64 = 2;
+/// The WAL takes space in whole segments, so deletes wait this many segments before they would take a checkpoint's
+/// room.
+const CHECKPOINT_MARGIN_SEGMENTS: u64 = 2;
 
 /// Deletes also leave this much for a few elections. A member writes its votes however little room it has.
 const ELECTION_MARGIN_BYTES: u64 = 16 << 10;
@@ -80,7 +73,7 @@ impl Shortage {
         }
 
         // Wait briefly even if the keeper has nothing left to free, since the host trims the WAL a moment after a
-        // snapshot.
+        // checkpoint.
         let patience = if is_reclaiming { policy.patience } else { policy.observation_time() };
         let since = *self.exhausted_since.get_or_insert(now);
         if now >= since + patience || !self.has_had_room {
@@ -97,9 +90,9 @@ pub(super) enum Pressure {
     None,
     /// The keeper frees space earlier than usual, and without pauses.
     Tight,
-    /// A whole snapshot hardly fits any more, so the keeper also merges generations that are mostly live.
+    /// Hardly any room for growth is left, so the keeper also merges generations that are mostly live.
     Pressed,
-    /// There is no room for growth, so every snapshot that frees something is worth its cost.
+    /// There is no room for growth.
     Exhausted,
 }
 
@@ -113,7 +106,7 @@ pub(super) struct Headroom {
     usable_bytes: u64,
     /// The space that would be free without that flush.
     installable_bytes: u64,
-    /// The size of a whole snapshot.
+    /// The size of a database with only the live records.
     snapshot_bytes: u64,
 }
 
@@ -143,20 +136,16 @@ impl<D: Disk> Keeper<D> {
 
         let usable = headroom.usable_bytes;
         let growth = if is_short { 0 } else { headroom.growth_bytes / DISK_COPIES };
-        let writable = if is_short { self.writable_while_short(headroom, is_reclaiming) } else { growth };
+        let writable = if is_short { self.writable_while_short(usable, is_reclaiming) } else { growth };
         Room { writable, growth, is_short, usable, installable: headroom.installable_bytes, snapshot, applied }
     }
 
     /// The bytes of deletes and other entries without growth that a short member may append.
-    fn writable_while_short(&self, headroom: Headroom, is_reclaiming: bool) -> u64 {
-        let usable_bytes = headroom.usable_bytes;
-        let snapshot_bytes = headroom.snapshot_bytes.saturating_sub(self.snapshotting.written_bytes());
-
-        // Only a snapshot frees the WAL. If the keeper is on its way to one, deletes must not take its room.
-        let is_keeper_working = is_reclaiming && !self.sweeping.is_held_back;
-        if is_keeper_working && snapshot_bytes <= usable_bytes {
-            let margin_bytes = SNAPSHOT_MARGIN_SEGMENTS * self.policy.segment_bytes + ELECTION_MARGIN_BYTES;
-            return usable_bytes.saturating_sub(snapshot_bytes + margin_bytes) / DISK_COPIES;
+    fn writable_while_short(&self, usable_bytes: u64, is_reclaiming: bool) -> u64 {
+        // Only a checkpoint frees the WAL. If the keeper is on its way to one, deletes must not take its room.
+        if is_reclaiming && !self.sweeping.is_held_back && usable_bytes > 0 {
+            let margin_bytes = CHECKPOINT_MARGIN_SEGMENTS * self.policy.segment_bytes + ELECTION_MARGIN_BYTES;
+            return usable_bytes.saturating_sub(margin_bytes) / DISK_COPIES;
         }
 
         // Otherwise nothing but a delete can help. It must pass however full the disk is: the WAL has allocated
@@ -171,26 +160,13 @@ impl<D: Disk> Keeper<D> {
         let flush_bytes = database_bytes(usage.unflushed_bytes);
         let other_reserves = self.policy.ballast_for(usage.live_bytes) + flush_bytes + self.policy.upkeep_bytes;
 
-        // Growth and the next snapshot share the rest. A snapshot in progress has already taken a part of its reserve.
-        let shared_bytes = available_bytes.saturating_sub(other_reserves);
-        let written_bytes = self.snapshotting.written_bytes();
-        let room_after = |reserve: u64| shared_bytes.saturating_sub(reserve.saturating_sub(written_bytes));
-        let snapshot_bytes = whole_snapshot_bytes(host, usage);
-        let room_after_snapshot = room_after(snapshot_bytes);
+        let snapshot_bytes = snapshot_bytes(host, usage);
+        let room_bytes =
+            available_bytes.saturating_sub(other_reserves + snapshot_bytes).min(self.wal_disk_growth_bytes(space));
+        let growth_bytes = if self.ballast.is_denied() { 0 } else { room_bytes };
 
-        // While the WAL is small, a smaller snapshot reserve suffices. Allow additional growth on that basis, but only
-        // up to the amount at which the WAL stops being small.
-        let mut growth_bytes = room_after_snapshot;
-        let small_log_growth = (2 * self.tight_log_bytes(usage)).saturating_sub(usage.new_log_bytes) * DISK_COPIES;
-        if growth_bytes < small_log_growth {
-            let small_reserve = self.unshared_bytes(host, usage).max(snapshot_bytes / 2);
-            growth_bytes = growth_bytes.max(room_after(small_reserve).min(small_log_growth));
-        }
-
-        let wal_disk_growth = self.wal_disk_growth_bytes(space);
-        let growth_bytes = if self.ballast.is_denied() { 0 } else { growth_bytes.min(wal_disk_growth) };
         Headroom {
-            pressure: self.pressure(growth_bytes, room_after_snapshot.min(wal_disk_growth), snapshot_bytes),
+            pressure: self.pressure(growth_bytes, snapshot_bytes),
             growth_bytes,
             usable_bytes: available_bytes.saturating_sub(flush_bytes + self.policy.store_spare_bytes),
             installable_bytes: available_bytes.saturating_sub(self.policy.store_spare_bytes),
@@ -214,37 +190,6 @@ impl<D: Disk> Keeper<D> {
         self.shortage.was_exhausted = is_exhausted;
     }
 
-    /// Bytes of WAL at which a snapshot is due on a tight disk.
-    pub(super) fn tight_log_bytes(&self, usage: &Usage) -> u64 {
-        (usage.live_bytes / TIGHT_LOG_FRACTION).max(self.policy.segment_bytes).max(self.policy.margin_bytes())
-    }
-
-    /// Estimates the bytes that a snapshot would write now, excluding the chunks that it can share with the newest
-    /// snapshot.
-    pub(super) fn unshared_bytes(&self, host: &impl Host, usage: &Usage) -> u64 {
-        let whole_bytes = whole_snapshot_bytes(host, usage);
-        let Some(newest) = self.snapshots.last() else { return whole_bytes };
-        let catalog = host.catalog();
-        let mut bytes = usage.unflushed_bytes;
-
-        // A chunk that has lost records is written again with the remaining ones.
-        for chunk in &newest.chunks {
-            let revisions = chunk.first..Revision::new(chunk.last.main, chunk.last.sub + 1);
-            let live: u64 = catalog.generations().map(|generation| generation.count_live(revisions.clone())).sum();
-            if live < chunk.tally.records {
-                bytes += u64::from(chunk.file_bytes) * live / chunk.tally.records;
-            }
-        }
-
-        // The records after the newest snapshot are in no chunk yet.
-        let later = Revision::new(newest.meta.revision + 1, 0)..Revision::new(i64::MAX, 0);
-        for generation in catalog.generations().filter(|generation| generation.live_records() > 0) {
-            let live = generation.count_live(later.clone());
-            bytes += generation.stored_live_bytes() * live / u64::from(generation.live_records());
-        }
-        bytes.min(whole_bytes)
-    }
-
     /// The growth that the WAL's own disk allows, if it has one. Growth is measured over all on-disk copies of an
     /// entry, but this disk stores only one copy, so its free space is scaled up.
     fn wal_disk_growth_bytes(&self, space: FreeSpace) -> u64 {
@@ -252,15 +197,14 @@ impl<D: Disk> Keeper<D> {
         free_bytes.saturating_sub(self.policy.upkeep_bytes).saturating_mul(DISK_COPIES)
     }
 
-    /// Derives the pressure from the room for growth. `room_after_snapshot` is what remains after reserving space for
-    /// a whole snapshot.
-    fn pressure(&self, growth_bytes: u64, room_after_snapshot: u64, snapshot_bytes: u64) -> Pressure {
+    /// Derives the pressure from the room for growth.
+    fn pressure(&self, growth_bytes: u64, snapshot_bytes: u64) -> Pressure {
         let margin = self.policy.margin_bytes();
         if growth_bytes < margin || self.is_short() {
             Pressure::Exhausted
-        } else if room_after_snapshot < 2 * margin {
+        } else if growth_bytes < 2 * margin {
             Pressure::Pressed
-        } else if room_after_snapshot < self.policy.upkeep_bytes.max(snapshot_bytes / 2) {
+        } else if growth_bytes < self.policy.upkeep_bytes.max(snapshot_bytes / 2) {
             Pressure::Tight
         } else {
             Pressure::None
@@ -268,7 +212,7 @@ impl<D: Disk> Keeper<D> {
     }
 }
 
-/// Estimates the size of a snapshot that shares no chunk. The records should compress about as well as in the database.
-fn whole_snapshot_bytes(host: &impl Host, usage: &Usage) -> u64 {
+/// Estimates the size of a database with only the live records, as a snapshot makes it.
+fn snapshot_bytes(host: &impl Host, usage: &Usage) -> u64 {
     host.catalog().generations().map(Generation::stored_live_bytes).sum::<u64>() + usage.unflushed_bytes
 }

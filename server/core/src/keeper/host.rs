@@ -2,14 +2,12 @@
 
 use super::FreeSpace;
 use crate::apply::state::State;
+use crate::disk::Damage;
 use crate::input::Room;
 use crate::mvcc::Mvcc;
-use crate::outcome::Fatal;
-use crate::snapshot::Damage;
-use crate::snapshot::manifest::Manifest;
 use crate::store::Store;
 use crate::store::catalog::Catalog;
-use crate::types::Index;
+use crate::types::{Index, Term};
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -43,7 +41,7 @@ pub trait Host {
     /// Bytes of disk that the WAL's files take.
     fn wal_bytes(&self) -> u64;
 
-    /// Bytes of WAL since the newest snapshot, which is at `index`.
+    /// Bytes of WAL since the checkpoint, which is at `index`.
     fn wal_bytes_since(&self, index: Index) -> u64;
 
     /// Members that lag need the entries after this one from the WAL.
@@ -57,15 +55,6 @@ pub trait Host {
 
     /// Deletes the files that are kept only for operators, such as a database that was set aside.
     fn delete_evidence(&self);
-
-    /// Whether another thread may have deleted an older snapshot to free space.
-    fn may_have_deleted_snapshots(&self) -> bool;
-
-    /// Whether a file of the snapshots' folder must stay, for example because a peer is fetching it.
-    fn is_pinned(&self, name: &str) -> bool;
-
-    /// Whether the `error` of a check proves damage. A lack of memory or of file descriptors does not.
-    fn proves_damage(&self, error: &Fatal) -> bool;
 
     /// Handles an event. The keeper waits meanwhile.
     fn report(&self, event: Event<'_>);
@@ -92,30 +81,17 @@ pub enum Event<'a> {
         /// The time since the first removal; `None` if there was none.
         took: Option<Duration>,
     },
-    /// The first file of a snapshot is about to be written.
-    SnapshotBegins,
-    /// A snapshot is durable and verified; its predecessors still exist.
-    SnapshotDurable {
-        /// The snapshot.
-        manifest: &'a Manifest,
-        /// The time since it began.
+    /// A checkpoint is durable. The host must record that in the WAL before it trims it, and tell raft.
+    Checkpointed {
+        /// The checkpoint's last entry.
+        index: Index,
+        /// The term of that entry.
+        term: Term,
+        /// How long the seal and the checkpoint have taken.
         took: Duration,
-        /// The part of that time in which its manifest was committed.
-        commit: Duration,
-    },
-    /// The host must record this snapshot in the WAL, trim the WAL below `trim`, and tell raft.
-    SnapshotMade {
-        /// The snapshot.
-        manifest: &'a Manifest,
-        /// The first entry that the WAL must keep, for the oldest kept snapshot or for another member.
-        trim: Index,
     },
     /// The host must trim the WAL below this index, and tell raft.
     Trim(Index),
-    /// A full disk has aborted a snapshot; the keeper tries again.
-    DiskFull(&'a io::Error),
-    /// An error has aborted a snapshot that was meant to replace damaged files; the keeper tries again.
-    RepairFailed(&'a Fatal),
     /// A file has failed a check.
     Damaged(&'a Damage),
     /// This damaged file cannot be repaired now.

@@ -1,8 +1,7 @@
 //! Decides when to merge generations of the database, which frees disk space and replaces damaged generations.
 //!
-//! The catalog chooses the generations. The keeper fits the merge in between sweeps and snapshots, and finds the space
-//! for its copy. After each slice it pauses as long as the slice took, unless the disk is nearly full or a snapshot is
-//! overdue.
+//! The catalog chooses the generations. The keeper lets the sweep go first, and finds the space for the copy. After
+//! each slice it pauses as long as the slice took, unless the disk is nearly full or its work is overdue.
 
 use super::free_space::{Pressure, database_bytes};
 use super::usage::Usage;
@@ -13,8 +12,6 @@ use crate::outcome::Fatal;
 /// The state of merges between two steps. The catalog holds the merge in progress.
 #[derive(Default)]
 pub(super) struct Merging {
-    /// The last merge that was due has found no room on the disk.
-    pub(super) lacks_room: bool,
     pub(super) pause: Pause,
 }
 
@@ -27,11 +24,6 @@ impl<D: Disk> Keeper<D> {
         }
         self.merging.pause.end();
 
-        // A snapshot reads the generations of its checkpoint, so they must stay.
-        if self.snapshotting.is_building() {
-            return Ok(false);
-        }
-
         // A new merge waits for the sweep, so that it does not copy records that are about to be removed.
         let may_begin = is_swept || self.may_merge_before_sweep(host, usage);
         if !host.catalog().wants_merge(may_begin, &self.repairs.generations) {
@@ -40,7 +32,7 @@ impl<D: Disk> Keeper<D> {
         self.merge_slice(host, usage)
     }
 
-    /// Whether a merge should stop waiting for the sweep: a snapshot is overdue, or another compaction has extended the
+    /// Whether a merge should stop waiting for the sweep: work is overdue, or another compaction has extended the
     /// sweep. That is useless while no checkpoint can follow, since only a checkpoint frees the merged generations.
     fn may_merge_before_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
         let can_checkpoint = !self.is_flushing() && !usage.flush_awaits_sweep;
@@ -55,7 +47,6 @@ impl<D: Disk> Keeper<D> {
         // Only the checkpoint after the merge frees space, so the flush of that checkpoint must fit too.
         let has_room = |bytes| bytes == 0 || self.claim_space(host, database_bytes(bytes + usage.unflushed_bytes));
         let may_copy = catalog.begin_merge(&self.repairs.generations, has_room);
-        self.merging.lacks_room = !may_copy;
         if !may_copy {
             // Do not wait for space: this merge would block smaller merges, which might fit and free some.
             catalog.abandon_merge();

@@ -1,7 +1,7 @@
 //! The keeper does a member's background work on memory and disk.
 //!
 //! A write ends up in the WAL and in memory, and both would grow without bound. So the keeper flushes changes to the
-//! database, evicts flushed values, sweeps compacted revisions, merges generations, and takes the snapshots that let
+//! database, evicts flushed values, sweeps compacted revisions, merges generations, and makes the checkpoints that let
 //! the WAL be trimmed. If that does not keep up, or the disk fills, it tells the member to slow down or refuse writes.
 //!
 //! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. All jobs thus keep pace
@@ -13,9 +13,9 @@
 //! The jobs have one owner because they restrict each other:
 //!
 //! - No revision is swept during a flush, whose checkpoint describes the state at its beginning.
-//! - No generation is merged while a snapshot reads it.
+//! - No generation is removed while a pinned checkpoint lists it.
 //! - A value is evicted only after its flush.
-//! - The WAL is trimmed only up to a snapshot that is durable and verified.
+//! - The WAL is trimmed only up to a checkpoint that is durable, and whose generations were read back.
 
 mod host;
 mod pacing;
@@ -26,11 +26,8 @@ mod ballast;
 mod fetch_space;
 mod disk_bound;
 mod flushing;
-mod snapshot_schedule;
-mod snapshots;
+mod checkpoints;
 mod trimming;
-mod snapshot_retention;
-mod snapshot_checks;
 mod repairs;
 mod sweeping;
 mod merging;
@@ -44,16 +41,16 @@ pub use policy::{MemoryBudget, Policy};
 
 use crate::disk::Disk;
 use crate::outcome::Fatal;
-use crate::snapshot::manifest::Manifest;
+use crate::store::catalog::Catalog;
 use crate::types::Index;
 use ballast::Ballast;
 use caching::Caching;
+use checkpoints::Checkpoints;
 use disk_bound::DiskBound;
 use flushing::Flushing;
 use free_space::Shortage;
 use merging::Merging;
 use repairs::Repairs;
-use snapshots::Snapshotting;
 use std::time::Duration;
 use sweeping::{SweepStatus, Sweeping};
 use trimming::Trimming;
@@ -64,21 +61,17 @@ use usage::{IdleTimer, Usage};
 pub struct Files<D> {
     /// The data directory's disk.
     pub disk: D,
-    /// The snapshots' folder on it.
-    pub snapshots: String,
     /// The database's folder, for reports of damage.
     pub store: String,
-    /// This member's id, which its snapshots record as their author.
-    pub member: u64,
 }
 
-/// The work that callers wait for. Sweeps and snapshots do not pause meanwhile.
+/// The work that callers wait for. Sweeps do not pause meanwhile.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Awaited {
     /// Whether any caller waits.
     pub has_waiters: bool,
-    /// The callers wait for a snapshot that covers this index.
-    pub snapshot: Index,
+    /// The callers wait for a checkpoint that covers this index.
+    pub checkpoint: Index,
 }
 
 /// The outcome of a step.
@@ -92,9 +85,7 @@ pub struct Step {
     pub yields: bool,
     /// All compacted revisions are removed, except those that open views need.
     pub is_swept: bool,
-    /// A snapshot is due to replace damaged files.
-    pub is_repairing: bool,
-    /// A flush or a snapshot is due, and has failed or lacks disk space.
+    /// A flush is due, and lacks disk space.
     pub is_stuck: bool,
     /// The applied index, if the keeper has no work now or soon. The host may then sleep for seconds, or until the next
     /// entry.
@@ -105,12 +96,10 @@ pub struct Step {
 pub struct Keeper<D> {
     files: Files<D>,
     policy: Policy,
-    /// The verified snapshots, oldest first.
-    snapshots: Vec<Manifest>,
     idle_timer: IdleTimer,
 
     flushing: Flushing,
-    snapshotting: Snapshotting<D>,
+    checkpoints: Checkpoints,
     trimming: Trimming,
     sweeping: Sweeping,
     merging: Merging,
@@ -120,29 +109,28 @@ pub struct Keeper<D> {
     bound: DiskBound,
     shortage: Shortage,
     ballast: Ballast,
-    /// In the current step, a flush or a snapshot could not begin for lack of disk space.
+    /// In the current step, a flush could not begin for lack of disk space.
     lacks_room: bool,
 }
 
 impl<D: Disk> Keeper<D> {
-    /// Makes the keeper of these `files`. `snapshots` are the verified ones among them, oldest first.
-    pub fn new(files: Files<D>, policy: Policy, snapshots: Vec<Manifest>) -> Self {
+    /// Makes the keeper of these `files`. `catalog` is that of their database.
+    pub fn new(files: Files<D>, policy: Policy, catalog: &Catalog) -> Self {
         Self {
             idle_timer: IdleTimer::default(),
             flushing: Flushing::default(),
-            snapshotting: Snapshotting::new(),
+            checkpoints: Checkpoints::new(catalog),
             trimming: Trimming::default(),
             sweeping: Sweeping::new(&policy),
             merging: Merging::default(),
             caching: Caching::new(&policy),
             repairs: Repairs::default(),
-            bound: DiskBound::new(&snapshots),
+            bound: DiskBound::new(catalog),
             shortage: Shortage::default(),
             ballast: Ballast::default(),
             lacks_room: false,
             files,
             policy,
-            snapshots,
         }
     }
 
@@ -157,15 +145,12 @@ impl<D: Disk> Keeper<D> {
         let usage = self.measure(host, awaited);
         self.adapt_to_pressure(host, &usage);
         self.probe_disk(host, &usage);
-        self.plan_snapshot(host, &usage, awaited.snapshot);
 
-        // Write changes to the database, and the database to a snapshot.
+        // Write changes to the database, and free what its checkpoint no longer needs.
         let mut has_more = self.step_flush(host, &usage)?;
-        self.finish_repairs(host, &usage)?;
-        self.remove_older_if_scarce(host, &usage)?;
+        self.finish_repairs(host);
         self.step_trim(host, usage.is_space_scarce());
-        self.remove_leftovers(host)?;
-        has_more |= self.step_snapshot(host, &usage)?;
+        checkpoints::remove_unpinned(host)?;
 
         // Free the space of compacted revisions.
         let sweep = self.step_sweep(host, &usage)?;
@@ -175,7 +160,7 @@ impl<D: Disk> Keeper<D> {
         has_more |= self.step_merge(host, &usage, is_swept)?;
 
         // The jobs above all help to free disk space. Eviction frees only memory, so it does not count as reclaiming.
-        let is_reclaiming = has_more || !is_swept || self.snapshotting.is_building();
+        let is_reclaiming = has_more || !is_swept;
         has_more |= self.step_cache(host, &usage)?;
 
         self.adjust_ballast(host, &usage, is_reclaiming);
@@ -187,8 +172,7 @@ impl<D: Disk> Keeper<D> {
             pause: self.shortest_pause(host.now()),
             yields: !usage.is_overdue,
             is_swept,
-            is_repairing: self.repairs.is_due(usage.applied),
-            is_stuck: self.snapshotting.has_failed() || self.lacks_room,
+            is_stuck: self.lacks_room,
             rests_at: is_at_rest.then_some(usage.applied),
         })
     }
@@ -198,30 +182,24 @@ impl<D: Disk> Keeper<D> {
     /// Returns `None` if the disk has no room for the checkpoint, or if a backlog takes longer than
     /// [`Policy::close_time`]. The next start then replays the changes from the WAL.
     pub fn close(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
-        self.snapshotting.abandon();
         self.write_final_checkpoint(host)
     }
 
-    /// The snapshots that are kept, oldest first.
-    pub fn snapshots(&self) -> &[Manifest] {
-        &self.snapshots
-    }
-
-    /// The last entry of the newest snapshot; 0 without one.
-    pub fn snapshot_index(&self) -> Index {
-        self.snapshots.last().map_or(0, Manifest::index)
+    /// The last entry of the stored checkpoint; 0 without one.
+    pub fn checkpoint_index(&self) -> Index {
+        self.checkpoints.index
     }
 
     /// Whether no job will become due soon unless an entry is applied.
     fn may_rest(&self, host: &impl Host, usage: &Usage) -> bool {
-        let must_retry = self.sweeping.is_held_back || self.snapshotting.has_failed() || self.unrepaired_files() > 0;
+        let must_retry = self.sweeping.is_held_back || self.unrepaired_files() > 0;
         let is_quiet = usage.is_idle && !usage.is_dirty && !usage.is_urgent;
-        is_quiet && !must_retry && self.caching.is_at_rest(host)
+        is_quiet && !must_retry && !host.catalog().has_pin() && self.caching.is_at_rest(host)
     }
 
     /// The time until the first paused job continues.
     fn shortest_pause(&self, now: Duration) -> Option<Duration> {
-        let pauses = [&self.snapshotting.pause, &self.sweeping.pause, &self.caching.pause, &self.merging.pause];
+        let pauses = [&self.sweeping.pause, &self.caching.pause, &self.merging.pause];
         pauses.into_iter().filter_map(|pause| pause.left(now)).min()
     }
 }

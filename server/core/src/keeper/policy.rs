@@ -25,14 +25,10 @@ pub struct Policy {
     pub slice_keys: (usize, usize),
     /// How many removals a sweep may fall behind the writes before it speeds up.
     pub sweep_lag_max: u64,
-    /// No snapshot is due before the WAL has this many bytes.
-    pub snapshot_log_bytes: u64,
-    /// The second newest snapshot may be kept as long as snapshots and WAL together are smaller than this.
-    pub snapshot_older_bytes: u64,
+    /// Bytes of WAL after which a checkpoint is due, while the state is small.
+    pub checkpoint_log_bytes: u64,
     /// A member that has applied nothing for this time is idle.
     pub idle_after: Duration,
-    /// The pause after a failed snapshot.
-    pub retry_pause: Duration,
     /// Bytes of the largest segment of the WAL.
     pub segment_bytes: u64,
     /// The fixed part of the bound on the member's files.
@@ -64,10 +60,8 @@ impl Default for Policy {
             value_ages: [Duration::ZERO, limits::READ_VALUE_AGE],
             slice_keys: (limits::KEEPER_SLICE_KEYS_MIN, limits::SLICE_KEYS_MAX),
             sweep_lag_max: limits::SWEEP_LAG_MAX,
-            snapshot_log_bytes: limits::SNAPSHOT_LOG_BYTES_MIN,
-            snapshot_older_bytes: limits::SNAPSHOT_OLDER_BYTES,
+            checkpoint_log_bytes: limits::CHECKPOINT_LOG_BYTES,
             idle_after: Duration::from_secs(5),
-            retry_pause: Duration::from_secs(10),
             segment_bytes: limits::WAL_SEGMENT_BYTES,
             disk_fixed_bytes: limits::DISK_FIXED_BYTES,
             disk_spare_bytes: limits::WAL_SEGMENT_BYTES * 3 + limits::FLUSH_BYTES,
@@ -145,31 +139,6 @@ impl Policy {
     pub(super) fn ballast_step(&self) -> u64 {
         self.store_spare_bytes / 2
     }
-
-    /// Bytes of WAL after which the next snapshot is due, for `live` bytes of data that compress to `compressed` bytes.
-    ///
-    /// The WAL is not compressed. If it grew with the live bytes alone, it would dwarf the snapshots of data that
-    /// compresses well.
-    pub(super) fn snapshot_trigger_bytes(&self, live: u64, compressed: u64) -> u64 {
-        let compresses_well = compressed <= live / limits::SNAPSHOT_COMPRESSION_RATIO_MIN;
-        let counted =
-            if compresses_well { compressed.max(live / limits::SNAPSHOT_COMPRESSION_RATIO_MAX) } else { live };
-
-        (counted / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
-    }
-
-    /// Whether the older snapshot and its WAL may stay beside the newest.
-    ///
-    /// `used` counts the bytes of the snapshots, of the WAL, and of a snapshot that is about to be written. `coming`
-    /// counts the bytes by which the WAL grows until the older snapshot is removed anyway. The older snapshot stays if
-    /// `used + coming + overhead` is below a multiple of the `live` bytes, where `overhead` covers spare segments and
-    /// the ballast. That bound does not apply while `used` is small.
-    pub(super) fn keeps_older(&self, used: u64, coming: u64, live: u64) -> bool {
-        let overhead = self.segment_bytes * limits::DISK_OVERHEAD_SEGMENTS;
-        let (numerator, denominator) = limits::SNAPSHOT_DISK_LIVE_RATIO;
-        let bound = live.saturating_mul(numerator) / denominator;
-        used < self.snapshot_older_bytes || used.saturating_add(coming).saturating_add(overhead) < bound
-    }
 }
 
 /// The limit on the memory that values take.
@@ -205,45 +174,10 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// The maximum of snapshots, log and reserved files, in halves of the live data.
-    fn most(live: u64) -> u64 {
-        let log = Policy::default().snapshot_trigger_bytes(live, live);
-        // Right after a snapshot: both snapshots, and the log since the older one.
-        let older = Policy::default().keeps_older(2 * live + log, log, live);
-        let before_next = if older { 2 * live + 2 * log } else { live + log };
-        // Before the next snapshot the older one may be removed, with its log.
-        let stays = older && Policy::default().keeps_older(3 * live + 2 * log, 0, live);
-        let while_building = if stays { 3 * live + 2 * log } else { 2 * live + log };
-        (before_next.max(while_building) + limits::DISK_OVERHEAD_SEGMENTS * limits::WAL_SEGMENT_BYTES) * 2 / live
-    }
-
-    #[test]
-    fn the_disk_holds_at_most_four_times_the_live_data() {
-        for live in [280 * MIB, 400 * MIB, 450 * MIB, 1 << 30, 4 << 30, 100 << 30] {
-            assert!(most(live) < 8, "{} halves of {} MiB", most(live), live / MIB);
-        }
-    }
-
-    #[test]
-    fn data_that_compresses_well_gets_a_shorter_wal_down_to_an_eighth_of_its_size() {
-        let log = |compressed: u64| Policy::default().snapshot_trigger_bytes(4_000 * MIB, compressed * MIB) / MIB;
-        assert_eq!([4_400, 3_200, 2_000, 1_000, 40].map(log), [2_000, 2_000, 1_000, 500, 500]);
-    }
-
     #[test]
     fn the_ballast_grows_with_the_data_up_to_a_part_of_the_disk() {
         let ballast = |disk: u64, live: u64| Policy::for_disk(Some(disk * MIB), MIB).ballast_for(live * MIB) / MIB;
-        assert_eq!([0, 3, 100, 1_024, 10_240].map(|live| ballast(102_400, live)), [4, 7, 64, 128, 256]);
+        assert_eq!([0, 3, 100, 4_096, 10_240].map(|live| ballast(102_400, live)), [4, 7, 64, 128, 256]);
         assert_eq!([16, 100, 256, 2_048].map(|disk| ballast(disk, 100)), [2, 8, 16, 64]);
-    }
-
-    #[test]
-    fn two_snapshots_are_kept_of_little_and_of_much_data() {
-        let log = |live| Policy::default().snapshot_trigger_bytes(live, live);
-        for live in [0, MIB, 40 * MIB, 1 << 30, 10 << 30] {
-            assert!(Policy::default().keeps_older(2 * live + log(live), log(live), live), "{live}");
-        }
-        let live = 300 * MIB;
-        assert!(!Policy::default().keeps_older(2 * live + log(live), log(live), live));
     }
 }

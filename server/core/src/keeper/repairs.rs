@@ -1,35 +1,27 @@
 //! Keeps track of damaged files until they are repaired.
 //!
-//! Small files are written again at once. Chunks, manifests and segments are all repaired in one way: a new snapshot is
-//! made from the database, every chunk of it is checked, and then all older snapshots and the log that it covers are
-//! removed. A generation of the database is healed from its parity. If that fails, a merge replaces it.
+//! Small files are written again at once. A segment of the WAL is trimmed, once a checkpoint covers its entries. A
+//! generation of the database is healed from its parity. If that fails, a merge replaces it, which succeeds only if
+//! all its live records can still be read.
 //!
 //! Each damaged file is reported to the host only once, however often checks find it before it is repaired.
 
-use super::usage::Usage;
 use super::{Event, Host, Keeper};
-use crate::disk::{self, Disk};
+use crate::disk::{self, Damage, Disk};
 use crate::outcome::Fatal;
-use crate::snapshot::Damage;
 use crate::store::Store;
 use crate::store::generation::Generation;
 use crate::types::Index;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
-/// The index to pass to [`Keeper::plan_snapshot_repair`] if any new snapshot repairs the damage.
-pub(super) const ANY_INDEX: Index = 0;
-
 /// The files that were reported and are not repaired yet.
 #[derive(Default)]
 pub(super) struct Repairs {
-    /// Files that the next snapshot replaces.
-    by_snapshot: BTreeSet<String>,
-    /// The index that this snapshot must reach.
-    index: Index,
-    /// Whether the snapshot in progress repairs all files in `by_snapshot`. For that it must reach `index`, and must
-    /// have begun after the last of the files was found damaged.
-    is_building: bool,
+    /// Segments of the WAL that wait to be trimmed.
+    segments: BTreeSet<String>,
+    /// The last entry in those segments.
+    last_entry: Index,
     /// Files whose repair has failed; the scrubber's next pass tries again.
     failed: BTreeSet<String>,
     /// Generations of the database that a merge replaces.
@@ -37,66 +29,32 @@ pub(super) struct Repairs {
 }
 
 impl Repairs {
-    /// Whether any damaged file waits for a snapshot.
-    pub(super) fn needs_snapshot(&self) -> bool {
-        !self.by_snapshot.is_empty()
-    }
-
-    /// Whether a snapshot of the state at `applied` would repair the files that wait for a snapshot.
-    pub(super) fn is_due(&self, applied: Index) -> bool {
-        self.needs_snapshot() && applied >= self.index
-    }
-
-    /// Whether the snapshot in progress is a repair.
-    pub(super) fn is_building(&self) -> bool {
-        self.is_building
-    }
-
-    /// Notes that a snapshot at `index` begins.
-    pub(super) fn snapshot_begins(&mut self, index: Index) {
-        self.is_building = self.is_due(index);
+    /// Whether a segment waits for a checkpoint that is newer than the `stored` one, and can be made at `applied`.
+    pub(super) fn is_due(&self, applied: Index, stored: Index) -> bool {
+        !self.segments.is_empty() && stored < self.last_entry && self.last_entry <= applied
     }
 }
 
 impl<D: Disk> Keeper<D> {
     /// The number of damaged files that are not repaired yet.
     pub fn unrepaired_files(&self) -> usize {
-        self.repairs.by_snapshot.len() + self.repairs.failed.len() + self.repairs.generations.len()
+        self.repairs.segments.len() + self.repairs.failed.len() + self.repairs.generations.len()
     }
 
-    /// Whether this file is known to be damaged, and a snapshot is to replace it.
-    pub fn awaits_snapshot(&self, path: &str) -> bool {
-        self.repairs.by_snapshot.contains(path)
+    /// Whether this segment is known to be damaged, and waits to be trimmed.
+    pub fn awaits_trim(&self, path: &str) -> bool {
+        self.repairs.segments.contains(path)
     }
 
-    /// Reports a damaged file, and plans its repair by a snapshot that reaches `index`.
-    pub fn plan_snapshot_repair(&mut self, host: &impl Host, damage: Damage, index: Index) {
-        if self.awaits_snapshot(&damage.path) {
+    /// Reports a damaged segment that the WAL has retired, and plans to trim it after a checkpoint at `last_entry`.
+    pub fn plan_trim(&mut self, host: &impl Host, damage: Damage, last_entry: Index) {
+        if self.awaits_trim(&damage.path) {
             return;
         }
 
         self.report_damage_once(host, &damage);
-        self.repairs.by_snapshot.insert(damage.path);
-        self.repairs.index = self.repairs.index.max(index);
-        // A snapshot in progress may already share the damaged file.
-        self.repairs.is_building = false;
-    }
-
-    /// Reports a damaged chunk that the snapshot in progress tried to reuse, and has rewritten instead.
-    pub(super) fn note_chunk_rewritten(&mut self, host: &impl Host, damage: Damage) {
-        // The snapshot counts as a repair, unless other files already wait for a later snapshot.
-        let repairs_all = self.repairs.is_building || !self.repairs.needs_snapshot();
-        self.plan_snapshot_repair(host, damage, ANY_INDEX);
-        self.repairs.is_building = repairs_all;
-    }
-
-    /// Ends the repair, once the damaged files are replaced or removed.
-    pub(super) fn finish_snapshot_repair(&mut self, host: &impl Host) {
-        self.repairs.is_building = false;
-        self.repairs.index = 0;
-        for path in std::mem::take(&mut self.repairs.by_snapshot) {
-            host.report(Event::Repaired(&path));
-        }
+        self.repairs.segments.insert(damage.path);
+        self.repairs.last_entry = self.repairs.last_entry.max(last_entry);
     }
 
     /// Reports a damaged file, and the result of writing it again.
@@ -145,20 +103,18 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Ends the repairs that need no snapshot.
-    pub(super) fn finish_repairs(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
+    /// Ends the repairs that a checkpoint or a merge has made possible.
+    pub(super) fn finish_repairs(&mut self, host: &impl Host) {
         self.finish_generation_repairs(host);
 
-        // A member that has applied no entry has no state to save, so it only removes the damaged files.
-        let has_no_state = usage.applied == 0 && !self.snapshotting.is_building();
-        if has_no_state && self.repairs.is_due(usage.applied) {
-            self.ensure_folder(&self.files.snapshots);
-            self.collect_garbage(host)?;
-            let first_entry = 1;
-            host.report(Event::Trim(first_entry));
-            self.finish_snapshot_repair(host);
+        if !self.repairs.segments.is_empty() && self.repairs.last_entry <= self.checkpoint_index() {
+            // No member that lags can have these entries any more, so they are trimmed whoever needs them.
+            let last_entry = std::mem::take(&mut self.repairs.last_entry);
+            self.trim(host, last_entry + 1);
+            for path in std::mem::take(&mut self.repairs.segments) {
+                host.report(Event::Repaired(&path));
+            }
         }
-        Ok(())
     }
 
     /// Reports the damaged generations that merges have replaced, and forgets them.

@@ -14,7 +14,7 @@ use super::pacing::{Pause, SliceSize};
 use super::usage::Usage;
 use super::{Event, Host, Keeper, Policy};
 use crate::disk::Disk;
-use crate::limits::{SNAPSHOT_LOG_BYTES_MIN, SWEEP_SLICES_MAX};
+use crate::limits::{CHECKPOINT_LOG_BYTES, SWEEP_SLICES_MAX};
 use crate::mvcc::{HashJob, Sweep};
 use crate::outcome::Fatal;
 use std::time::Duration;
@@ -103,7 +103,7 @@ impl<D: Disk> Keeper<D> {
     }
 
     fn may_sweep_pause(&self, host: &impl Host, usage: &Usage) -> bool {
-        let is_much_left = usage.unreclaimed_bytes > SNAPSHOT_LOG_BYTES_MIN.max(usage.live_bytes / 2);
+        let is_much_left = usage.unreclaimed_bytes > CHECKPOINT_LOG_BYTES.max(usage.live_bytes / 2);
         !usage.is_urgent && !is_much_left && !self.sweep_lags(host)
     }
 

@@ -56,9 +56,10 @@ fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
         room: Cell::default(),
     };
 
-    let files = Files { disk: SimDisk::new(), snapshots: "snap".into(), store: "store".into(), member: 1 };
+    let files = Files { disk: SimDisk::new(), store: "store".into() };
     let policy = Policy { flush_age: Duration::ZERO, ..Policy::default() };
-    (member, Keeper::new(files, policy, Vec::new()))
+    let keeper = Keeper::new(files, policy, &member.catalog.borrow());
+    (member, keeper)
 }
 
 impl Member {
@@ -146,23 +147,11 @@ impl Host for Member {
         self.free_bytes.set(self.free_bytes.get() + self.evidence_bytes.take());
     }
 
-    fn may_have_deleted_snapshots(&self) -> bool {
-        false
-    }
-
-    fn is_pinned(&self, _: &str) -> bool {
-        false
-    }
-
-    fn proves_damage(&self, _: &Fatal) -> bool {
-        true
-    }
-
     fn report(&self, event: Event<'_>) {
         if matches!(event, Event::Written(_)) && self.fills_after_write.take() {
             self.free_bytes.set(0);
         }
-        if let Event::Trim(trim) | Event::SnapshotMade { trim, .. } = event {
+        if let Event::Trim(trim) = event {
             self.trimmed.set(trim);
         }
         if let Event::Room(room) = event {
@@ -178,17 +167,17 @@ fn the_wal_stays_for_a_member_that_lags_until_that_has_moved_on_or_room_is_scarc
     for make_scarce in [lacks_space, nears_bound] {
         let (member, mut keeper) = start(10 * AMPLE_BYTES);
         member.log_needed_after.set(3);
-        for _snapshot in 0..2 {
+        for _checkpoint in 0..2 {
             (0..10).for_each(|_| member.put());
-            keeper.want_snapshot(&member);
+            keeper.want_checkpoint(&member);
             member.run_seconds(&mut keeper, 3);
         }
-        assert_eq!((keeper.snapshot_index(), member.trimmed.get()), (20, 4));
+        assert_eq!((keeper.checkpoint_index(), member.trimmed.get()), (20, 4));
 
-        for (needed_after, trimmed) in [(6, 7), (15, 10)] {
+        for (needed_after, trimmed) in [(6, 7), (15, 16)] {
             member.log_needed_after.set(needed_after);
             member.step(&mut keeper);
-            assert_eq!(member.trimmed.get(), trimmed, "the older snapshot is at 10");
+            assert_eq!(member.trimmed.get(), trimmed);
         }
 
         make_scarce(&member);
@@ -240,48 +229,20 @@ fn a_flush_that_meets_a_full_disk_gets_the_last_of_the_ballast() {
 }
 
 #[test]
-fn compacted_revisions_cause_a_snapshot_on_a_tight_disk_only_once_no_view_holds_them() {
-    let (member, mut keeper) = start(TIGHT_BYTES);
-    for _ in 0..20 {
+fn a_checkpoint_is_due_once_the_wal_has_grown_by_the_policys_size_and_by_twice_its_own() {
+    let (member, mut keeper) = start(10 * AMPLE_BYTES);
+    keeper.policy.checkpoint_log_bytes = 1_024;
+    let mut is_due_at = |log_bytes| {
         member.put();
-    }
-    keeper.want_snapshot(&member);
-    member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 20);
+        member.log_bytes.set(log_bytes);
+        member.run_seconds(&mut keeper, 1);
+        keeper.checkpoint_index() == member.state().applied_index
+    };
+    assert!(!is_due_at(1_023) && is_due_at(1_024));
 
-    member.oldest_view.set(2);
-    member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
-    member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 20, "a new snapshot would have the same records");
-
-    member.oldest_view.set(i64::MAX);
-    member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 21);
-    assert_eq!(keeper.snapshots()[0].tally.records, 1);
-}
-
-#[test]
-fn a_snapshot_is_due_sooner_if_the_data_compresses() {
-    const VALUES: u64 = 64;
-    const VALUE_WORDS: u64 = 512;
-    let repetitive: fn(u64) -> u64 = |_| 7;
-
-    for (word, is_due) in [(repetitive, true), (crate::checksum::digest::mix, false)] {
-        let (member, mut keeper) = start(AMPLE_BYTES);
-        keeper.policy.snapshot_log_bytes = 1_024;
-        for first in (0..VALUES).map(|number| number * VALUE_WORDS) {
-            let value: Vec<u8> = (first..first + VALUE_WORDS).flat_map(|at| word(at).to_le_bytes()).collect();
-            member.apply(|mvcc| mvcc.write().put(b"key", &value, 0));
-        }
-        keeper.want_snapshot(&member);
-        member.run_seconds(&mut keeper, 3);
-        assert_eq!(keeper.snapshot_index(), VALUES);
-
-        member.put();
-        member.log_bytes.set(member.state().mvcc.live_bytes() / 4);
-        member.run_seconds(&mut keeper, 3);
-        assert_eq!(keeper.snapshot_index() > VALUES, is_due);
-    }
+    let name = "x".repeat(10_000);
+    member.state.borrow_mut().members.insert(1, mechi_proto::etcdserverpb::Member { name, ..Default::default() });
+    assert!(is_due_at(1_024) && !is_due_at(20_000) && is_due_at(21_000));
 }
 
 #[test]
@@ -295,41 +256,19 @@ fn a_long_wal_on_a_tight_disk_is_freed_although_each_sweep_is_followed_by_anothe
         member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
         member.step(&mut keeper);
     }
-    assert_ne!(keeper.snapshot_index(), 0);
+    assert_ne!(keeper.checkpoint_index(), 0);
 }
 
 #[test]
-fn deletes_wait_only_while_they_would_take_the_room_of_the_snapshot_that_the_keeper_works_on() {
+fn a_disk_without_room_for_growth_takes_deletes_and_gets_its_wal_trimmed() {
     let (member, mut keeper) = start(20 * MIB);
     member.log_bytes.set(40 * MIB);
     member.put();
-
-    assert!(member.step(&mut keeper).has_more);
-    assert!(member.room.get().is_short);
-    assert_eq!(member.room.get().writable, 0);
+    member.step(&mut keeper);
+    assert!(member.room.get().is_short && member.room.get().writable > 0);
 
     member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 1);
-    assert!(member.room.get().is_short);
-    assert_ne!(member.room.get().writable, 0);
-}
-
-#[test]
-fn a_failed_snapshot_that_is_no_longer_due_is_forgotten() {
-    let (member, mut keeper) = start(TIGHT_BYTES);
-    // This much WAL calls for a snapshot only on a tight disk.
-    member.log_bytes.set(40 * MIB);
-    member.put();
-    member.step(&mut keeper);
-
-    // The disk fills after the checkpoint, and so soon after the start that no ballast is released.
-    member.fills_after_write.set(true);
-    assert!(member.step(&mut keeper).is_stuck);
-
-    member.free_bytes.set(AMPLE_BYTES);
-    member.run_seconds(&mut keeper, 15);
-    assert_eq!(keeper.snapshot_index(), 0);
-    assert!(!member.step(&mut keeper).is_stuck);
+    assert_eq!(member.trimmed.get(), 1);
 }
 
 #[test]
@@ -343,9 +282,9 @@ fn a_program_that_writes_slowly_gets_no_ballast_while_the_keeper_has_no_work() {
     assert_eq!(member.ballast_bytes.get(), 4 * MIB);
 
     member.put();
-    keeper.want_snapshot(&member);
+    keeper.want_checkpoint(&member);
     member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 1, "work still gets the ballast");
+    assert_eq!(keeper.checkpoint_index(), 1, "work still gets the ballast");
 }
 
 #[test]
@@ -354,7 +293,7 @@ fn a_program_that_is_about_to_fill_the_disk_gets_no_ballast() {
     member.run_seconds(&mut keeper, 1);
 
     member.put();
-    keeper.want_snapshot(&member);
+    keeper.want_checkpoint(&member);
     for free_bytes in [MIB, MIB / 2, 0] {
         member.free_bytes.set(free_bytes);
         member.step(&mut keeper);
@@ -362,7 +301,7 @@ fn a_program_that_is_about_to_fill_the_disk_gets_no_ballast() {
     }
 
     member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 1, "the work gets the ballast once the program has stopped");
+    assert_eq!(keeper.checkpoint_index(), 1, "the work gets the ballast once the program has stopped");
 }
 
 #[test]
@@ -373,34 +312,50 @@ fn a_snapshot_for_a_peer_loses_its_compacted_revisions_without_a_further_entry()
     }
     member.oldest_view.set(2);
     member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
-    keeper.want_snapshot(&member);
+    keeper.want_checkpoint(&member);
     member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshots()[0].tally.records, 20);
+    assert_eq!(member.catalog().stored_checkpoint().unwrap().tally.records, 20);
 
     member.oldest_view.set(i64::MAX);
     member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.snapshot_index(), 21);
-    assert_eq!(keeper.snapshots()[0].tally.records, 1);
+    assert_eq!(keeper.checkpoint_index(), 21);
+    assert_eq!(member.catalog().stored_checkpoint().unwrap().tally.records, 1);
 }
 
 #[test]
-fn the_chunks_of_an_interrupted_fetch_stay_until_a_fetch_lacks_room() {
+fn a_pinned_checkpoint_keeps_its_generations_until_the_pin_ends() {
     let (member, mut keeper) = start(AMPLE_BYTES);
+    let generations = || member.store.generations().into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     member.put();
-    keeper.want_snapshot(&member);
-    member.run_seconds(&mut keeper, 3);
-    let disk = keeper.files.disk.clone();
-    let own_files = disk.list("snap").unwrap();
+    keeper.want_checkpoint(&member);
+    member.run_seconds(&mut keeper, 1);
+    let pinned = member.catalog().stored_checkpoint().unwrap().clone();
 
-    let mut fetched = keeper.snapshots()[0].chunks[0];
-    fetched.crc ^= 1;
-    crate::disk::write_atomic(&disk, &format!("snap/{}", fetched.name()), b"of a peer").unwrap();
-    member.run_seconds(&mut keeper, 30);
-    assert_eq!(disk.list("snap").unwrap().len(), own_files.len() + 1, "the fetch may resume");
+    member.put();
+    member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
+    member.run_seconds(&mut keeper, 10);
+    assert!(member.catalog().generation(1).is_none() && generations().contains(&1));
+    pinned.read_values(&member.store, |_| Ok::<_, Fatal>(())).unwrap();
+    assert_eq!(member.step(&mut keeper).rests_at, None, "nothing wakes the keeper when a pin ends");
 
-    keeper.files_unpinned();
+    drop(pinned);
     member.step(&mut keeper);
-    assert_eq!(disk.list("snap").unwrap(), own_files);
+    assert!(!generations().contains(&1));
+}
+
+#[test]
+fn a_damaged_segment_is_trimmed_once_a_checkpoint_covers_it_although_a_member_lags() {
+    let (member, mut keeper) = start(10 * AMPLE_BYTES);
+    member.log_needed_after.set(0);
+    member.put();
+    let damage = crate::disk::Damage { path: "segment".into(), error: Fatal::Bug(String::new()) };
+    keeper.plan_trim(&member, damage, 2);
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!((keeper.unrepaired_files(), member.trimmed.get()), (1, 0), "entry 2 is not applied yet");
+
+    member.put();
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!((keeper.unrepaired_files(), keeper.checkpoint_index(), member.trimmed.get()), (0, 2, 3));
 }
 
 #[test]

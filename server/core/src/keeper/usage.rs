@@ -10,7 +10,7 @@ use std::time::Duration;
 #[derive(Default)]
 pub(super) struct Usage {
     pub(super) applied: Index,
-    /// The entry that a snapshot must cover before a downgrade.
+    /// The entry that a checkpoint must cover before a downgrade.
     pub(super) downgraded_at: Index,
     /// The memory that the records and the index take.
     pub(super) resident_bytes: u64,
@@ -20,11 +20,12 @@ pub(super) struct Usage {
     pub(super) unflushed_bytes: u64,
     /// A revision waits for its flush.
     pub(super) is_dirty: bool,
-    /// The size of the WAL since the newest snapshot.
+    /// The size of the WAL since the checkpoint.
     pub(super) new_log_bytes: u64,
 
     // Only `Keeper::measure` sets the remaining fields.
-    pub(super) measured_at: Duration,
+    /// A caller waits for a checkpoint that covers this entry.
+    pub(super) awaited_index: Index,
     pub(super) space: FreeSpace,
     pub(super) pressure: Pressure,
     /// No entry was applied for [`Policy::idle_after`](super::Policy::idle_after).
@@ -33,10 +34,10 @@ pub(super) struct Usage {
     pub(super) is_near_bound: bool,
     /// The first flush after the start waits for the sweep.
     pub(super) flush_awaits_sweep: bool,
-    /// Sweeps and snapshots must not pause: either a caller, a peer or the flush is waiting for them, or memory or disk
+    /// Sweeps must not pause: either a caller, a peer or the flush is waiting for them, or memory or disk
     /// space is scarce.
     pub(super) is_urgent: bool,
-    /// The snapshot is late, so it and the merges before it neither pause nor yield the CPU.
+    /// The checkpoint is late or space is running out, so the keeper neither pauses a merge nor yields the CPU.
     pub(super) is_overdue: bool,
 }
 
@@ -68,14 +69,15 @@ impl<D: Disk> Keeper<D> {
     /// Measures the sizes and the free space, and derives the urgency from them.
     pub(super) fn measure(&mut self, host: &impl Host, awaited: Awaited) -> Usage {
         let mut usage = self.measure_sizes(host);
-        usage.measured_at = host.now();
-        usage.is_idle = self.idle_timer.observe(usage.applied, usage.measured_at) >= self.policy.idle_after;
+        usage.awaited_index = awaited.checkpoint;
+        usage.is_idle = self.idle_timer.observe(usage.applied, host.now()) >= self.policy.idle_after;
 
         usage.is_near_bound = self.room_below_bounds(host, &usage).is_near;
         usage.space = host.free_space();
         usage.pressure = self.headroom(host, &usage, usage.space).pressure;
 
-        usage.is_overdue = self.is_snapshot_overdue(&usage);
+        usage.is_overdue =
+            self.is_checkpoint_late(&usage) || usage.is_near_bound || usage.pressure == Pressure::Exhausted;
         usage.flush_awaits_sweep = self.flush_awaits_sweep(host, &usage);
         let is_awaited = awaited.has_waiters || usage.flush_awaits_sweep || self.is_peer_waiting();
         usage.is_urgent = is_awaited || usage.is_space_scarce() || self.exceeds_budget(&usage);
@@ -84,7 +86,7 @@ impl<D: Disk> Keeper<D> {
 
     /// Measures only the state and the WAL. The other fields keep their defaults.
     pub(super) fn measure_sizes(&self, host: &impl Host) -> Usage {
-        let new_log_bytes = host.wal_bytes_since(self.snapshot_index());
+        let new_log_bytes = host.wal_bytes_since(self.checkpoint_index());
         let state = host.state();
         let mvcc = &state.mvcc;
 

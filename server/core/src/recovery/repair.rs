@@ -8,25 +8,25 @@
 use crate::disk::Disk;
 use crate::limits::BOOTS_PER_ENTRY_MAX;
 use crate::outcome::Fatal;
-use crate::snapshot::manifest::Manifest;
-use crate::types::Index;
+use crate::store::checkpoint::Checkpoint;
 use crate::types::entry::HardState;
+use crate::types::{Index, Term};
 use crate::wal::record::Record;
 use crate::wal::{Error, Wal, WalOptions};
 
-/// The newest of a peer's `snapshots`, if it covers the entry at `barrier`.
-pub fn covering(snapshots: &[Manifest], barrier: Index) -> Option<&Manifest> {
-    snapshots.last().filter(|newest| newest.index() >= barrier)
+/// Whether a peer's `checkpoint` covers the entry at `barrier`.
+pub fn covers(checkpoint: &Checkpoint, barrier: Index) -> bool {
+    checkpoint.index() >= barrier
 }
 
-/// Writes the WAL of a repaired member into the empty folder `dir`. It continues `snapshot`, which is durable.
+/// Writes the WAL of a repaired member into the empty folder `dir`. It continues the received database, which is
+/// durable and ends with the entry `last`.
 ///
 /// # Errors
 ///
 /// Any I/O error, including a full disk.
-pub fn begin_wal<D: Disk>(disk: &D, dir: &str, options: WalOptions, snapshot: &Manifest) -> Result<(), Fatal> {
-    let index = snapshot.index();
-    let term = snapshot.term();
+pub fn begin_wal<D: Disk>(disk: &D, dir: &str, options: WalOptions, last: (Index, Term)) -> Result<(), Fatal> {
+    let (index, term) = last;
 
     // Batches from this member's earlier processes may still be in flight, so the new boot number must exceed theirs.
     // The old numbers are lost, so assume that the member started at most `BOOTS_PER_ENTRY_MAX` times per log entry.

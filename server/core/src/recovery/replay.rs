@@ -2,9 +2,9 @@
 //!
 //! Only the WAL is synced with each write, so every stored state lags behind it. A start therefore has three steps:
 //!
-//! 1. [`open_base`] finds the durable files: the newest intact snapshot, and the WAL.
-//! 2. The caller restores a state ([`crate::recovery::restore`]). It takes the database's checkpoint if that can be
-//!    used, else the snapshot, else the empty state.
+//! 1. The caller restores a state ([`crate::recovery::restore`]): that of a database that it has received, else that of
+//!    its own checkpoint, else the empty state.
+//! 2. It reads the WAL after that state. [`check_continues`] proves that its own checkpoint was made from this WAL.
 //! 3. [`catch_up`] applies the WAL's committed entries to that state, and returns the [`Tail`] that raft starts with.
 //!
 //! If the files are damaged beyond a torn last write, this module returns an error. [`crate::recovery::salvage`] and
@@ -18,113 +18,30 @@ use crate::disk::Disk;
 use crate::flush::{evict_all, flush_all};
 use crate::limits::{LOG_WINDOW_BYTES_MAX, REPLAY_CHECKS_PER_BUDGET, REPLAY_ENTRIES_PER_CHECK};
 use crate::outcome::Fatal;
-use crate::snapshot;
-use crate::snapshot::manifest::Manifest;
 use crate::store::Store;
 use crate::store::catalog::Catalog;
 use crate::store::reader::Stored;
 use crate::types::entry::{Entry, HardState};
 use crate::types::{Index, Term};
-use crate::wal::{self, Recovered, Wal, WalOptions};
+use crate::wal::Recovered;
 
-/// The durable files: snapshots and WAL.
-pub struct Base<D: Disk> {
-    /// The newest snapshot without damage.
-    pub snapshot: Option<Manifest>,
-    /// An error for each damaged snapshot file.
-    pub damaged: Vec<Fatal>,
-    /// The open WAL. The boot number of this start is durable in it.
-    pub wal: Wal<D>,
-    /// The content of the WAL.
-    pub recovered: Recovered,
-}
-
-/// Verifies the snapshots, makes the newest one durable, and opens the WAL. `wal` and `snapshots` are their folders.
-///
-/// `checkpoint` is the index of the database's checkpoint. The chunks of a snapshot at or below it are not read: the
-/// start does not need them, and the scrubber checks them later.
+/// Checks that the `wal`, which was read after the member's own checkpoint at `index`, has had that entry.
 ///
 /// # Errors
 ///
-/// [`Fatal::Corrupt`] if the WAL has more damage than a torn tail, or entries are missing between snapshot and WAL.
-pub fn open_base<D: Disk>(
-    disk: &D,
-    wal: &str,
-    snapshots: &str,
-    options: WalOptions,
-    checkpoint: Index,
-) -> Result<Base<D>, Fatal> {
-    FoundBase::find(disk, wal, snapshots, options, checkpoint)?.open(disk, snapshots)
-}
-
-/// The durable files, read and checked, but not yet written to.
-///
-/// Between [`FoundBase::find`] and [`FoundBase::open`], the member can compare the WAL with its other files. If they
-/// disagree, it can refuse to start without having changed any file.
-pub struct FoundBase {
-    /// The newest snapshot without damage.
-    pub snapshot: Option<Manifest>,
-    /// The content of the WAL.
-    pub recovered: Recovered,
-    damaged: Vec<Fatal>,
-    wal: wal::Found,
-}
-
-impl FoundBase {
-    /// Does the first half of [`open_base`], which only reads.
-    pub fn find<D: Disk>(
-        disk: &D,
-        wal: &str,
-        snapshots: &str,
-        options: WalOptions,
-        checkpoint: Index,
-    ) -> Result<Self, Fatal> {
-        let (snapshot, damaged) = snapshot::newest_verified_above(disk, snapshots, checkpoint)?;
-        let snapshot_end = snapshot.as_ref().map(|manifest| (manifest.index(), manifest.term()));
-        let (wal, recovered) = Wal::find(disk, wal, options, snapshot_end)?;
-        Ok(Self { snapshot, recovered, damaged, wal })
+/// [`Fatal::Corrupt`]. Only a state from a peer may replace a member's log. If its own does, the WAL has lost entries
+/// or the database is another member's, and the member may have forgotten votes.
+pub fn check_continues(wal: &Recovered, index: Index) -> Result<(), Fatal> {
+    if wal.is_replaced {
+        let (last, _) = wal.last_logged;
+        let detail = if last < index {
+            format!("it ends at entry {last}, but the database has entry {index}, as in an old copy")
+        } else {
+            format!("its entry {index} is not that of the database, as in an old copy")
+        };
+        return Err(Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail });
     }
-
-    /// Does the second half of [`open_base`], which writes.
-    pub fn open<D: Disk>(self, disk: &D, snapshots: &str) -> Result<Base<D>, Fatal> {
-        let Self { snapshot, recovered, damaged, wal } = self;
-        if let Some(manifest) = &snapshot {
-            // The WAL relies on the snapshot at once, and may be trimmed up to it.
-            snapshot::make_durable(disk, snapshots, manifest)?;
-        }
-
-        let wal = Wal::open_found(disk.clone(), wal)?;
-        let recovered = Recovered { boot: wal.boot(), ..recovered };
-        Ok(Base { snapshot, damaged, wal, recovered })
-    }
-}
-
-impl<D: Disk> Base<D> {
-    /// The newest verified snapshot's index; 0 without one.
-    pub fn snapshot_index(&self) -> Index {
-        self.snapshot.as_ref().map_or(0, Manifest::index)
-    }
-
-    /// Checks that no entry is missing between snapshot and WAL, for a state that is rebuilt from them.
-    ///
-    /// # Errors
-    ///
-    /// [`Fatal::Corrupt`] if there is a gap. The error also names the damaged snapshots, since one of them may have
-    /// covered the missing entries.
-    pub fn check_no_gap(&self) -> Result<(), Fatal> {
-        let snapshot_index = self.snapshot_index();
-        let first_index = self.recovered.first_index;
-        if first_index <= snapshot_index + 1 {
-            return Ok(());
-        }
-
-        let mut detail =
-            format!("the newest whole snapshot ends at index {snapshot_index}, the WAL begins at {first_index}");
-        for error in &self.damaged {
-            detail.push_str(&format!("; {error}"));
-        }
-        Err(Fatal::Corrupt { what: "snapshots", file: "snap".into(), offset: 0, detail })
-    }
+    Ok(())
 }
 
 /// The part of the WAL that raft starts with.

@@ -1,20 +1,22 @@
-//! Restores the state from the database's checkpoint, and rebuilds the database from a snapshot.
+//! Restores the state from the database's checkpoint, and fills a new database from a snapshot.
 //!
-//! A member usually starts with [`restore`], which reads only the keys. [`rebuild`] is for a database that is lost, or
-//! is older than a snapshot from the leader. It copies the snapshot into a new database and then calls [`restore`], so
-//! every state passes the same checks.
+//! A member starts with [`restore`], which reads only the keys. A state from elsewhere is first copied into a new
+//! database by a [`Filling`], so every state passes the same checks.
 
 use crate::apply::state::State;
 use crate::disk::Disk;
 use crate::mvcc::{Restore, Restored};
 use crate::outcome::Fatal;
 use crate::recovery::whole;
-use crate::snapshot::Reader;
+use crate::snapshot;
 use crate::snapshot::manifest::Manifest;
 use crate::store::Store;
 use crate::store::catalog::{Catalog, Sizes};
 use crate::store::checkpoint::Checkpoint;
+use crate::store::entry::Entry;
 use crate::store::tally::Tally;
+use crate::types::Revision;
+use mechi_proto::mechipb::StateMeta;
 
 /// Restores the state of a loaded checkpoint. It reads only the frames with the keys, so no value is in memory
 /// afterwards.
@@ -37,10 +39,11 @@ pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> 
     // The database may contain compacted records that had not been swept yet. They were left out of the index, so no
     // later sweep would find them. Mark them as dead now.
     let Restored { mvcc, attachments, compacted } = restored;
-    let mut catalog = Catalog::of(sizes, checkpoint.generations);
+    let mut catalog = Catalog::of(sizes, checkpoint.generations.clone());
     catalog.remove(&compacted);
 
-    let mut state = State::from_meta(checkpoint.meta, mvcc)?;
+    let mut state = State::from_meta(checkpoint.meta.clone(), mvcc)?;
+    catalog.set_stored_checkpoint(checkpoint);
     state.leases.attach_restored(attachments);
     Ok((state, catalog))
 }
@@ -57,41 +60,73 @@ pub fn rebuild<D: Disk>(
     manifest: &Manifest,
     sizes: Sizes,
 ) -> Result<(State, Catalog), Fatal> {
-    let mut catalog = Catalog::new(sizes);
-    copy_records(Reader::new(disk, dir, manifest), manifest, &mut catalog, store)?;
-    catalog.checkpoint(store, manifest.meta.clone(), manifest.tally)?.commit(store)?;
+    fill(store, disk, dir, manifest, sizes)?;
+    reload(store, sizes)
+}
 
+/// Copies the snapshot in the folder `dir` into an empty store, and commits its checkpoint.
+pub fn fill<D: Disk>(store: &impl Store, disk: &D, dir: &str, manifest: &Manifest, sizes: Sizes) -> Result<(), Fatal> {
+    let mut filling = Filling::new(sizes);
+    for chunk in &manifest.chunks {
+        filling.add(store, &snapshot::read_chunk(disk, dir, chunk)?)?;
+    }
+    filling.commit(store, manifest.meta.clone(), Some(manifest.tally))
+}
+
+/// Restores the state from the checkpoint that was just committed to `store`.
+pub fn reload(store: &impl Store, sizes: Sizes) -> Result<(State, Catalog), Fatal> {
     let checkpoint = Checkpoint::load(store)?.ok_or_else(|| Fatal::EngineLost("the checkpoint has vanished".into()))?;
     restore(store, checkpoint, sizes)
 }
 
-/// Appends all records of a snapshot to the store, and checks their order and their tally.
-fn copy_records<D: Disk>(
-    mut reader: Reader<'_, D>,
-    manifest: &Manifest,
-    catalog: &mut Catalog,
-    store: &impl Store,
-) -> Result<(), Fatal> {
-    let corrupt = |detail: String| Fatal::Corrupt { what: "snapshot", file: manifest.name(), offset: 0, detail };
+/// An empty store that is being filled with the records of a state. It has no checkpoint until it has them all.
+#[derive(Debug)]
+pub struct Filling {
+    catalog: Catalog,
+    tally: Tally,
+    last: Option<Revision>,
+}
 
-    let mut tally = Tally::default();
-    let mut previous = None;
-    while let Some(entries) = reader.next_chunk()? {
-        for entry in &entries {
-            let ascends = previous.is_none_or(|previous| previous < entry.revision);
-            if !ascends || entry.revision.main > manifest.meta.revision {
+impl Filling {
+    /// Begins without a record.
+    pub fn new(sizes: Sizes) -> Self {
+        Self { catalog: Catalog::new(sizes), tally: Tally::default(), last: None }
+    }
+
+    /// Appends the next records.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if their revisions do not ascend, or any error of the store.
+    pub fn add(&mut self, store: &impl Store, entries: &[Entry]) -> Result<(), Fatal> {
+        for entry in entries {
+            if self.last.replace(entry.revision) >= Some(entry.revision) {
                 return Err(corrupt(format!("revision {} is out of order", entry.revision)));
             }
-            previous = Some(entry.revision);
-            tally.add(entry.summary());
+            self.tally.add(entry.summary());
         }
 
-        catalog.append(store, &entries)?;
-        catalog.seal_closed(store)?;
+        self.catalog.append(store, entries)?;
+        self.catalog.seal_full(store)
     }
 
-    if tally != manifest.tally {
-        return Err(corrupt(format!("{:?} wanted, {tally:?} found", manifest.tally)));
+    /// Commits the checkpoint of the state `meta`. The records must have the `wanted` tally, if their source has one.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if the records are not those of this state, or any error of the store.
+    pub fn commit(mut self, store: &impl Store, meta: StateMeta, wanted: Option<Tally>) -> Result<(), Fatal> {
+        if let Some(last) = self.last.filter(|last| last.main > meta.revision) {
+            return Err(corrupt(format!("revision {last} is out of order")));
+        }
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != self.tally) {
+            return Err(corrupt(format!("{wanted:?} wanted, {:?} found", self.tally)));
+        }
+
+        self.catalog.checkpoint(store, meta, self.tally)?.commit(store)
     }
-    Ok(())
+}
+
+fn corrupt(detail: String) -> Fatal {
+    Fatal::Corrupt { what: "snapshot", file: "its records".into(), offset: 0, detail }
 }

@@ -22,20 +22,20 @@ pub const DESCRIPTION_BYTES: usize = 56;
 
 const MAGIC: &[u8; 4] = b"MCHK";
 
-pub(super) const HEADER_BYTES: usize = 32;
+const HEADER_BYTES: usize = 32;
 
 // The offsets of the header's fields, which follow the magic. Bytes 11 to 15 are zeros.
 const CRC_AT: usize = 4;
 const FORMAT_AT: usize = 8;
-pub(super) const COMPRESSION_AT: usize = 9;
+const COMPRESSION_AT: usize = 9;
 /// Reserved for the kind of encryption. It is always [`UNENCRYPTED`].
 const ENVELOPE_AT: usize = 10;
 const RECORD_COUNT_AT: usize = 16;
-pub(super) const RAW_BYTES_AT: usize = 20;
-pub(super) const PAYLOAD_BYTES_AT: usize = 24;
+const RAW_BYTES_AT: usize = 20;
+const PAYLOAD_BYTES_AT: usize = 24;
 
 /// The CRC covers the file from this offset on.
-pub(super) const CHECKED_FROM: usize = 8;
+const CHECKED_FROM: usize = 8;
 
 const FORMAT: u8 = 1;
 /// The format of records with stamps, which readers below [`crate::feature_level::STAMPS`] refuse.
@@ -43,15 +43,12 @@ const FORMAT_STAMPS: u8 = 2;
 
 // The kinds of compression.
 const PLAIN: u8 = 0;
-pub(super) const LZ4: u8 = 1;
+const LZ4: u8 = 1;
 
 /// The only kind of envelope.
 const UNENCRYPTED: u8 = 0;
 
 /// The description of a chunk in a manifest.
-///
-/// Chunks with equal names contain the same records. Between two snapshots, a range of revisions can only lose records,
-/// so the range is unchanged if its tally is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk {
     /// The revision of its first record.
@@ -67,6 +64,11 @@ pub struct Chunk {
 }
 
 impl Chunk {
+    /// The revision from which the next chunk goes on.
+    pub fn end(&self) -> Revision {
+        Revision::new(self.last.main, self.last.sub.saturating_add(1))
+    }
+
     /// The file's name.
     pub fn name(&self) -> String {
         let Revision { main, sub } = self.first;
@@ -74,7 +76,7 @@ impl Chunk {
     }
 
     /// Appends the description to a manifest.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         for revision in [self.first, self.last] {
             out.extend_from_slice(&revision.main.to_le_bytes());
             out.extend_from_slice(&revision.sub.to_le_bytes());
@@ -86,9 +88,8 @@ impl Chunk {
         out.extend_from_slice(&self.crc.to_le_bytes());
     }
 
-    /// Decodes a description from a manifest whose CRC was right.
-    pub(super) fn decode(bytes: &[u8]) -> Self {
-        debug_assert_eq!(bytes.len(), DESCRIPTION_BYTES);
+    /// Decodes a description.
+    pub fn decode(bytes: &[u8; DESCRIPTION_BYTES]) -> Self {
         Self {
             first: Revision::new(u64_at(bytes, 0) as i64, u32_at(bytes, 8)),
             last: Revision::new(u64_at(bytes, 12) as i64, u32_at(bytes, 20)),
@@ -166,7 +167,7 @@ pub fn decode(chunk: &Chunk, file: &[u8], path: &str) -> Result<Vec<Entry>, Fata
 }
 
 /// Like [`decode`], and calls `give_way` often.
-pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, give_way: impl Fn()) -> Result<Vec<Entry>, Fatal> {
+pub fn decode_with(chunk: &Chunk, file: &[u8], path: &str, give_way: impl Fn()) -> Result<Vec<Entry>, Fatal> {
     check_length(chunk, file.len() as u64, path)?;
     check_header(chunk, file, crc_of(file, &give_way), path)?;
     let raw = unpack(file, path)?;
@@ -264,15 +265,6 @@ pub(super) fn check_named(disk: &impl Disk, path: &str) -> Result<(), Fatal> {
     check_file(&Chunk { first: unknown, last: unknown, tally: Tally::default(), file_bytes, crc }, disk, path)
 }
 
-/// Checks only that the file of each chunk exists in `dir`, and has the right length.
-pub(super) fn check_lengths(chunks: &[Chunk], disk: &impl Disk, dir: &str) -> Result<(), Fatal> {
-    for chunk in chunks {
-        let path = disk::join(dir, &chunk.name());
-        check_length(chunk, file_length(disk, &path)?, &path)?;
-    }
-    Ok(())
-}
-
 fn file_length(disk: &impl Disk, path: &str) -> Result<u64, Fatal> {
     disk.open(path).and_then(|file| file.len()).map_err(disk::fatal(format!("read {path}")))
 }
@@ -303,17 +295,17 @@ fn check_header(chunk: &Chunk, header: &[u8], found: u32, path: &str) -> Result<
     Ok(())
 }
 
-pub(super) fn has_known_format(header: &[u8]) -> bool {
+fn has_known_format(header: &[u8]) -> bool {
     [FORMAT, FORMAT_STAMPS].contains(&header[FORMAT_AT])
 }
 
 /// Whether the records in the chunk with this `header` have stamps.
-pub(super) fn stamps(header: &[u8]) -> Stamps {
+fn stamps(header: &[u8]) -> Stamps {
     if header[FORMAT_AT] == FORMAT_STAMPS { Stamps::Included } else { Stamps::Omitted }
 }
 
 /// Computes the CRC of a `file` that has at least a header.
-pub(super) fn crc_of(file: &[u8], give_way: impl Fn()) -> u32 {
+fn crc_of(file: &[u8], give_way: impl Fn()) -> u32 {
     let mut crc = 0;
     for piece in file[CHECKED_FROM..].chunks(FILE_PIECE_BYTES) {
         give_way();

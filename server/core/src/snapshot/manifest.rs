@@ -142,7 +142,7 @@ impl Manifest {
                 sum: u64_at(body, TALLY_AT + 16),
             },
             author: u64_at(body, AUTHOR_AT),
-            chunks: descriptions.as_chunks::<DESCRIPTION_BYTES>().0.iter().map(|bytes| Chunk::decode(bytes)).collect(),
+            chunks: descriptions.as_chunks::<DESCRIPTION_BYTES>().0.iter().map(Chunk::decode).collect(),
         })
     }
 }

@@ -3,7 +3,8 @@
 //! Generations have disjoint ranges of revisions, and are kept in that order. So a binary search leads from a revision
 //! to its generation, and the database needs no index of its own.
 //!
-//! The catalog also decides when a checkpoint is due, since generations are sealed and removed at checkpoints.
+//! The catalog also knows the stored checkpoint, since generations are sealed and removed at checkpoints. Whoever holds
+//! a checkpoint *pins* it: its generations stay in the store, however the database changes meanwhile.
 
 use super::Store;
 use super::checkpoint::Checkpoint;
@@ -16,6 +17,8 @@ use crate::limits::{BLOCK_BYTES_MAX, GENERATION_BYTES_MAX, GENERATION_BYTES_MIN,
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 /// Even a tiny block counts as 1/n of `frame_bytes` towards filling its generation. Many small flushes write few bytes,
 /// but each of their blocks takes an entry in sled's page table.
@@ -39,6 +42,11 @@ impl Default for Sizes {
     }
 }
 
+/// The size of a full generation in a database of `live_bytes`, if that is larger than [`Sizes::generation_bytes`].
+pub(crate) fn large_generation_bytes(live_bytes: u64) -> u64 {
+    (live_bytes / GENERATION_FRACTION).min(GENERATION_BYTES_MAX)
+}
+
 /// The list of the database's generations.
 ///
 /// Invariant: every generation contains at least one record, and its revisions are all higher than the previous
@@ -58,6 +66,10 @@ pub struct Catalog {
     /// Whether disk space is so scarce that generations with few dead records are merged, too.
     pub(super) is_frugal: bool,
     next_id: u64,
+    /// The checkpoint in the store, if the catalog was told of it.
+    stored: Option<Arc<Checkpoint>>,
+    /// Earlier checkpoints that were pinned when the store last removed generations.
+    earlier: Vec<Weak<Checkpoint>>,
 }
 
 impl Catalog {
@@ -78,6 +90,8 @@ impl Catalog {
             replaced_bytes: 0,
             is_frugal: false,
             next_id,
+            stored: None,
+            earlier: Vec::new(),
         }
     }
 
@@ -123,10 +137,54 @@ impl Catalog {
         self.open.as_mut().map_or(Ok(()), |writer| writer.end_frames(store))
     }
 
-    /// Seals the closed generations at once, instead of at the next checkpoint.
-    pub fn seal_closed(&mut self, store: &impl Store) -> Result<(), Fatal> {
+    /// Closes the open generation if it is full, and seals the closed ones without waiting for a checkpoint.
+    pub fn seal_full(&mut self, store: &impl Store) -> Result<(), Fatal> {
+        if self.open_bytes() >= self.full_bytes() {
+            self.close(store)?;
+        }
         let unsealed = std::mem::take(&mut self.unsealed);
         unsealed.into_iter().filter_map(|id| self.generation(id)).try_for_each(|generation| generation.seal(store))
+    }
+
+    /// The checkpoint in the store. A clone pins it.
+    pub fn stored_checkpoint(&self) -> Option<&Arc<Checkpoint>> {
+        self.stored.as_ref()
+    }
+
+    /// Notes that the store has this `checkpoint` now.
+    pub fn set_stored_checkpoint(&mut self, checkpoint: Checkpoint) {
+        self.earlier.extend(self.stored.replace(Arc::new(checkpoint)).as_ref().map(Arc::downgrade));
+    }
+
+    /// Whether an earlier checkpoint is pinned, or was until lately.
+    pub fn has_pin(&self) -> bool {
+        !self.earlier.is_empty()
+    }
+
+    /// Whether the last pin of an earlier checkpoint has ended, so that the store may have unneeded generations.
+    pub fn has_ended_pin(&self) -> bool {
+        self.earlier.iter().any(|checkpoint| checkpoint.strong_count() == 0)
+    }
+
+    /// Forgets the ended pins, and returns the generations that the store must keep.
+    pub fn needed_generations(&mut self) -> Vec<u64> {
+        self.earlier.retain(|checkpoint| checkpoint.strong_count() > 0);
+        let checkpoints: Vec<_> = self.earlier.iter().filter_map(Weak::upgrade).chain(self.stored.clone()).collect();
+        let listed = checkpoints.iter().flat_map(|checkpoint| &checkpoint.generations);
+        let copy = self.merge.as_ref().map(|merge| &merge.writer.generation);
+        self.generations().chain(listed).chain(copy).map(Generation::id).collect()
+    }
+
+    /// Bytes of the generations that only pins keep.
+    fn pinned_bytes(&self) -> u64 {
+        let mut bytes = BTreeMap::new();
+        for checkpoint in self.earlier.iter().filter_map(Weak::upgrade) {
+            bytes.extend(checkpoint.generations.iter().map(|generation| (generation.id(), generation.stored_bytes())));
+        }
+        for generation in self.generations() {
+            bytes.remove(&generation.id());
+        }
+        bytes.values().sum()
     }
 
     /// Marks `records` as dead, after a sweep has removed them from the index. Ignores records that were never flushed.
@@ -173,7 +231,7 @@ impl Catalog {
         let stored_bytes: u64 = self.generations().map(Generation::stored_bytes).sum();
         let live_bytes: u64 = self.generations().map(Generation::live_bytes).sum();
         let copy_bytes = live_bytes.min(self.full_bytes());
-        stored_bytes + self.replaced_bytes + copy_bytes
+        stored_bytes + self.replaced_bytes + self.pinned_bytes() + copy_bytes
     }
 
     /// Whether generation `id` still takes records. If so, a checkpoint must close it before a merge can replace it.
@@ -240,7 +298,7 @@ impl Catalog {
     /// The size at which a generation is full. It grows with the database, which keeps the number of generations low.
     pub(super) fn full_bytes(&self) -> u64 {
         let live_bytes: u64 = self.closed.iter().map(Generation::live_bytes).sum();
-        (live_bytes / GENERATION_FRACTION).min(GENERATION_BYTES_MAX).max(self.sizes.generation_bytes)
+        large_generation_bytes(live_bytes).max(self.sizes.generation_bytes)
     }
 
     /// Begins a generation with a new number.

@@ -16,7 +16,7 @@ use super::tally::Tally;
 use crate::feature_level;
 use crate::limits::{EXPECTED_RECORDS_MAX, STATE_BYTES_MAX, STORE_SLICE_BYTES};
 use crate::outcome::Fatal;
-use crate::types::Revision;
+use crate::types::{Index, Revision, Term};
 use mechi_proto::mechipb::StateMeta;
 use prost::Message;
 
@@ -28,7 +28,7 @@ const PLACE: Place = Place { generation: 0, block: 0 };
 const FRAME_COST_BYTES: usize = 4 << 10;
 
 /// The database at one applied index.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Checkpoint {
     /// All replicated state other than keys and values, such as leases, users and members.
     pub meta: StateMeta,
@@ -71,13 +71,34 @@ struct Directory {
 }
 
 impl Checkpoint {
-    /// Seals the new generations, stores the checkpoint, and removes the generations that it does not need.
+    /// The index of the last applied entry.
+    pub fn index(&self) -> Index {
+        self.meta.applied_index
+    }
+
+    /// The index and term of the entry after which the WAL must go on; `None` if no entry is applied.
+    pub fn last_entry(&self) -> Option<(Index, Term)> {
+        (self.index() > 0).then_some((self.index(), self.meta.applied_term))
+    }
+
+    /// Bytes that the live records take in their generations.
+    pub fn stored_live_bytes(&self) -> u64 {
+        self.generations.iter().map(Generation::stored_live_bytes).sum()
+    }
+
+    /// Stores the checkpoint, and removes the generations that it does not need.
+    pub fn commit(&self, store: &impl Store) -> Result<(), Fatal> {
+        self.store(store)?;
+        self.remove_others(store)
+    }
+
+    /// Seals the new generations, and stores the checkpoint. Returns its size before compression.
     ///
     /// # Errors
     ///
     /// Any error of the store, a damaged new generation, or [`Fatal::Bug`] if the encoded checkpoint is larger than
     /// [`STATE_BYTES_MAX`].
-    pub fn commit(&self, store: &impl Store) -> Result<(), Fatal> {
+    pub fn store(&self, store: &impl Store) -> Result<u64, Fatal> {
         for generation in self.generations.iter().filter(|generation| self.unsealed.contains(&generation.id)) {
             generation.seal(store)?;
         }
@@ -88,9 +109,39 @@ impl Checkpoint {
         if raw.len() > STATE_BYTES_MAX {
             return Err(Fatal::Bug(format!("the state beside keys and values has {} bytes", raw.len())));
         }
-        store.set_checkpoint(&frame::encode(Kind::Checkpoint, PLACE, &raw))?;
 
-        self.remove_others(store)
+        store.set_checkpoint(&frame::encode(Kind::Checkpoint, PLACE, &raw))?;
+        Ok(raw.len() as u64)
+    }
+
+    /// Reads every live record, and compares them all with the tally.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if a record is lost.
+    pub fn read_values<E: From<Fatal>>(
+        &self,
+        store: &impl Store,
+        mut visit: impl FnMut(Vec<Entry>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut scan = Scan::default();
+        let mut tally = Tally::default();
+        while let Some(entries) = scan.next_slice(&self.generations, store)? {
+            for entry in &entries {
+                tally.add(entry.summary());
+            }
+            visit(entries)?;
+        }
+        Ok(self.check_tally(tally)?)
+    }
+
+    /// Checks that the records that were `found` in the generations are those of this checkpoint.
+    pub(crate) fn check_tally(&self, found: Tally) -> Result<(), Fatal> {
+        if found != self.tally {
+            let detail = format!("the database holds {found:?}, its checkpoint wants {:?}", self.tally);
+            return Err(Fatal::EngineLost(detail));
+        }
+        Ok(())
     }
 
     /// Removes the generations that do not belong to this checkpoint.
@@ -172,11 +223,7 @@ impl Checkpoint {
             }
         }
 
-        if tally != self.tally {
-            let detail = format!("the database holds {tally:?}, its checkpoint wants {:?}", self.tally);
-            return Err(Fatal::EngineLost(detail));
-        }
-        Ok(())
+        self.check_tally(tally)
     }
 }
 
@@ -238,9 +285,14 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Skips the records below `revision` without reading them.
-    pub fn skip_to(&mut self, revision: Revision) {
-        self.from = revision;
+    /// Begins at the first record of `generations` that is not below `revision`.
+    pub fn starting_at(generations: &[Generation], revision: Revision) -> Self {
+        let place = generations.partition_point(|generation| generation.last() < revision);
+        let frame = generations.get(place).map_or(0, |generation| {
+            let skipped_count = generation.count_below(revision);
+            generation.values.partition_point(|frame| frame.records.end <= skipped_count)
+        });
+        Self { generation: place, frame, from: revision }
     }
 
     /// Returns the next live records, about [`STORE_SLICE_BYTES`] of them; `None` at the end.

@@ -15,6 +15,7 @@ use crate::limits::BLOCK_BYTES_MAX;
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The approximate bytes that a record takes in addition to its wire form. This keeps tiny records from seeming free.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
@@ -59,7 +60,8 @@ pub struct Generation {
     pub(super) dead: Vec<u64>,
 
     // A checkpoint does not store the fields below. They are rebuilt from the key frames when the member starts.
-    spans: Vec<Span>,
+    /// The checkpoints in memory share them with the catalog.
+    spans: Arc<Vec<Span>>,
     records: u32,
     dead_records: u32,
     /// Bytes of all records, before compression.
@@ -134,7 +136,7 @@ impl Generation {
         let number = self.records;
         let continues_span = number > 0 && revision == Revision::new(self.last().main + 1, 0);
         if !continues_span {
-            self.spans.push(Span { revision, number });
+            Arc::make_mut(&mut self.spans).push(Span { revision, number });
         }
         if self.dead.len() * 64 <= number as usize {
             self.dead.push(0);
@@ -200,25 +202,6 @@ impl Generation {
         span.number + u32::try_from(count).unwrap_or(u32::MAX).min(span_end - span.number)
     }
 
-    /// The number of live records among `revisions`.
-    pub fn count_live(&self, revisions: Range<Revision>) -> u64 {
-        let mut number = self.count_below(revisions.start);
-        let end = self.count_below(revisions.end);
-
-        // Count 64 bits at a time. When the disk is nearly full, the keeper often calls this for all records.
-        let mut live_count = 0;
-        while number < end {
-            let first_bit = number % 64;
-            let bit_count = (64 - first_bit).min(end - number);
-            let mask = u64::MAX >> (64 - bit_count);
-            let dead_bits = (self.dead[number as usize / 64] >> first_bit) & mask;
-
-            live_count += u64::from(bit_count - dead_bits.count_ones());
-            number += bit_count;
-        }
-        live_count
-    }
-
     /// Reads the raw bytes of a frame; `None` if it is damaged, and the store cannot heal it.
     pub(super) fn read<'a>(
         &self,
@@ -238,12 +221,11 @@ impl Generation {
         Ok(buffers.raw())
     }
 
-    /// Reads live records from a value frame. `is_wanted` selects them by their numbers. If the frame cannot be healed,
-    /// it reads them from a snapshot instead.
+    /// Reads live records from a value frame. `is_wanted` selects them by their numbers.
     ///
     /// # Errors
     ///
-    /// [`Fatal::EngineLost`] if the frame is damaged, and the snapshot lacks one of the wanted records.
+    /// [`Fatal::EngineLost`] if the frame has a wanted record, and cannot be healed.
     pub(super) fn read_values(
         &self,
         store: &impl Store,
@@ -262,27 +244,7 @@ impl Generation {
         {
             return Ok(entries);
         }
-        self.salvage(store, frame, wanted)
-    }
-
-    /// Reads the `wanted` records of a damaged frame from a snapshot. Their revisions ascend.
-    ///
-    /// # Errors
-    ///
-    /// [`Fatal::EngineLost`] if the snapshot lacks one of them.
-    pub(super) fn salvage(
-        &self,
-        store: &impl Store,
-        frame: &Frame,
-        mut wanted: Vec<Revision>,
-    ) -> Result<Vec<Entry>, Fatal> {
-        wanted.dedup();
-        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
-
-        store.note_damage(self.id);
-        let mut salvaged = store.salvage(*first..=*last);
-        salvaged.retain(|entry| wanted.binary_search(&entry.revision).is_ok());
-        if has_revisions(&salvaged, &wanted) { Ok(salvaged) } else { Err(self.damaged(frame)) }
+        Err(self.damaged(frame))
     }
 
     /// Reads all heads of a key frame, also those of dead records. Returns `None` if the frame is damaged.
@@ -415,23 +377,6 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn the_live_records_of_any_range_are_counted(
-            is_dead in prop::collection::vec(any::<bool>(), 1..200),
-            start in 0i64..210,
-            end in 0i64..210,
-        ) {
-            let mut generation = Generation::new(1);
-            for (main, is_dead) in (1..).zip(&is_dead) {
-                generation.push(summary(Revision::new(main, 0)));
-                let number = main as usize - 1;
-                generation.dead[number / 64] |= u64::from(*is_dead) << (number % 64);
-            }
-
-            let live = (1..).zip(&is_dead).filter(|(main, is_dead)| (start..end).contains(main) && !**is_dead).count();
-            prop_assert_eq!(generation.count_live(Revision::new(start, 0)..Revision::new(end, 0)), live as u64);
-        }
-
         #[test]
         fn revisions_with_gaps_and_transactions_keep_their_numbers(
             revisions in prop::collection::btree_set((1i64..40, prop_oneof![4 => Just(0u32), 1 => 0u32..3]), 1..60),

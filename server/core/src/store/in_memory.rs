@@ -1,13 +1,11 @@
 //! A store in memory, for tests and the simulator.
 
 use super::Store;
-use super::entry::Entry;
 use crate::outcome::Fatal;
-use crate::types::Revision;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 /// A store in memory that enforces the rules of [`Store`]. A clone is independent of the original.
 #[derive(Clone, Debug, Default)]
@@ -19,8 +17,6 @@ pub struct MemStore {
 struct Content {
     generations: BTreeMap<u64, MemGeneration>,
     checkpoint: Option<Bytes>,
-    /// The records that [`Store::salvage`] finds.
-    snapshot: Vec<Entry>,
     /// How many more changes succeed; `None` for no limit.
     changes_left: Option<usize>,
 }
@@ -47,11 +43,6 @@ impl MemStore {
     /// Lets this many more changes succeed. All later ones fail, as if the process had died.
     pub fn fail_after(&self, changes: usize) {
         self.content.borrow_mut().changes_left = Some(changes);
-    }
-
-    /// Sets the records that [`Store::salvage`] finds.
-    pub fn set_snapshot(&self, entries: Vec<Entry>) {
-        self.content.borrow_mut().snapshot = entries;
     }
 
     /// The generations with their numbers of blocks.
@@ -132,9 +123,5 @@ impl Store for MemStore {
 
     fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal> {
         self.change(|content| content.checkpoint = Some(Bytes::copy_from_slice(bytes)))
-    }
-
-    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-        self.content.borrow().snapshot.iter().filter(|entry| revisions.contains(&entry.revision)).cloned().collect()
     }
 }

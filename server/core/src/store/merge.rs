@@ -87,9 +87,6 @@ impl Catalog {
 
     /// Copies one slice of the merge in progress. After the last slice, the copy replaces its sources, if it has the
     /// tally of their live records.
-    ///
-    /// The caller must ensure that no [`Scan`] of a checkpoint is in progress. The merge may replace generations that
-    /// the scan is reading, and the next checkpoint would then remove them.
     pub fn step_merge(&mut self, store: &impl Store) -> Result<(), Fatal> {
         let Some(merge) = &mut self.merge else { return Ok(()) };
         if let Some(entries) = merge.scan.next_slice(&self.closed[merge.sources.clone()], store)? {

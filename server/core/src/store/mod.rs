@@ -11,7 +11,8 @@
 //!   other data sled preserves in a crash.
 //! - A checkpoint lists a generation only after all its frames were read back from the disk.
 //! - A merge replaces its sources only by a copy with the tally of their live records.
-//! - The database can be rebuilt from snapshot and WAL at any time.
+//! - The checkpoint and the WAL after it are the member's only copy of its state. So a generation is removed only once
+//!   no stored checkpoint lists it.
 //!
 //! The modules are listed in reading order.
 
@@ -24,7 +25,6 @@ pub mod checkpoint;
 pub mod catalog;
 pub mod reader;
 mod merge;
-pub mod usable_checkpoint;
 pub(crate) mod carve;
 pub mod in_memory;
 
@@ -33,14 +33,13 @@ pub use frame::Buffers;
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use crate::types::record::Record;
-use entry::Entry;
 use std::collections::BTreeMap;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 /// Stores generations of numbered blocks, and one checkpoint. Only sealed generations and the checkpoint are guaranteed
 /// to survive the end of the process.
 ///
-/// Every error is [`Fatal::EngineLost`].
+/// Every error is [`Fatal::EngineLost`], or [`Fatal::Io`] for a file that may be intact and is out of reach.
 pub trait Store {
     /// Appends blocks to a generation, numbered from `first` on. Block 0 creates the generation.
     fn append(&self, generation: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal>;
@@ -81,9 +80,6 @@ pub trait Store {
 
     /// Notes that a read has met damage in a generation, so that the keeper reports and repairs it.
     fn note_damage(&self, _generation: u64) {}
-
-    /// Reads the records in `revisions` from a snapshot, if possible, for a frame that cannot be healed.
-    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry>;
 }
 
 /// Takes the position of a revision in the caller's list, and its record in wire form.

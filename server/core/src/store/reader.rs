@@ -49,7 +49,7 @@ impl Reading {
     ///
     /// # Errors
     ///
-    /// The store fails, or a frame cannot be healed and no snapshot has its records.
+    /// The store fails, or a frame with a wanted record cannot be healed.
     pub fn step(
         &mut self,
         catalog: &Catalog,
@@ -86,14 +86,8 @@ impl FrameRead<'_> {
         }
 
         // Nothing live is left, unless the frame is damaged.
-        let lacking = self.wanted.iter().map(|(revision, _)| *revision);
-        let lacking: Vec<Revision> = lacking.filter(|revision| self.generation.is_live(*revision)).collect();
-        for entry in self.generation.salvage(store, self.frame, lacking)? {
-            for (_, position) in self.wanted.iter().filter(|(revision, _)| *revision == entry.revision) {
-                visit(*position, entry.record.wire());
-            }
-        }
-        Ok(())
+        let lacks_record = self.wanted.iter().any(|(revision, _)| self.generation.is_live(*revision));
+        if lacks_record { Err(self.generation.damaged(self.frame)) } else { Ok(()) }
     }
 
     /// Visits the wanted records in the frame's `raw` bytes, and removes them from `self.wanted`. It stops at a live

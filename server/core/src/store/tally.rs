@@ -5,7 +5,7 @@ use crate::checksum::digest::mix;
 
 /// The count, size and checksum of a set of records. Two sets with equal tallies are taken to be equal.
 ///
-/// The key index maintains a tally of its records. At every start and every snapshot, that tally is compared with the
+/// The key index maintains a tally of its records. At every start, that tally is compared with the
 /// records that are actually in the database. This detects records that the database has silently lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {

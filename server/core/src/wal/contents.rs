@@ -86,8 +86,9 @@ pub struct Recovered {
     pub clean: Option<Index>,
     /// The torn tail that was cut.
     pub cut: Option<Cut>,
-    /// The last snapshot that the WAL has a record of. If the member finds only an older snapshot on disk, the recorded
-    /// snapshot is damaged or missing.
+    /// Whether the log lacks the last entry of the snapshot with which it was opened, which therefore replaces it.
+    pub is_replaced: bool,
+    /// The last snapshot or checkpoint that the WAL has a record of.
     pub recorded_snapshot: Option<(Index, Term)>,
 }
 
@@ -108,6 +109,7 @@ impl Recovered {
             boot: log.boot,
             clean: log.clean,
             cut: log.cut.clone(),
+            is_replaced: log.is_replaced,
             recorded_snapshot: recorded_snapshot(segments),
         }
     }

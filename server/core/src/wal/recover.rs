@@ -39,6 +39,8 @@ pub(super) struct Log {
     pub(super) entries: Vec<PlacedEntry>,
     /// The last entry, or the snapshot's if there is none.
     pub(super) last: (Index, Term),
+    /// Whether the log lacks the snapshot's last entry, so that the snapshot replaces it.
+    pub(super) is_replaced: bool,
     /// The last entry according to the segments alone, ignoring the snapshot.
     pub(super) last_logged: (Index, Term),
     pub(super) hard_state: HardState,
@@ -442,6 +444,7 @@ impl Replay {
         if let Some((index, term)) = snapshot {
             // If the log lacks the snapshot's last entry, the snapshot came from a leader, and replaces the log.
             let continues = self.log.first_index() == index + 1 || self.log.term_at(index) == Some(term);
+            self.log.is_replaced = !continues;
             if !continues {
                 self.log.entries.clear();
             }

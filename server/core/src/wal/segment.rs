@@ -241,7 +241,7 @@ fn correct_payload(payload: &mut [u8], header: &Header) -> bool {
         return false;
     }
     let difference = chain(header.previous, payload) ^ header.chain;
-    difference != 0 && bit_flip::correct(payload, bit_flip::IEEE, difference)
+    difference != 0 && bit_flip::correct(payload, difference)
 }
 
 /// The error for damage at a position in a segment.

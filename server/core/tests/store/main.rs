@@ -10,7 +10,7 @@ use mechi_core::disk;
 use mechi_core::flush::{Flush, evict_all};
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::restore::rebuild;
-use mechi_core::snapshot;
+use mechi_core::snapshot::{self, stream::Stream};
 use mechi_core::store::Values;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::generation::{Generation, visit_unsealed};
@@ -178,17 +178,16 @@ proptest! {
     }
 
     #[test]
-    fn a_snapshot_that_shares_chunks_restores_the_state(first in steps(), second in steps()) {
-        let mut run = Run { member: Run::of(&first).finish(), flush: None };
-        run.member.snapshot().unwrap();
-        second.iter().for_each(|step| run.step(step).unwrap());
-        let mut member = run.finish();
-        member.snapshot().unwrap();
-        let manifest = member.snapshots.last().unwrap();
-        snapshot::collect_garbage(&member.disk, "snap", &[manifest]).unwrap();
-        let (found, damaged) = snapshot::newest_verified(&member.disk, "snap").unwrap();
-        prop_assert_eq!((found.as_ref(), damaged.len()), (Some(manifest), 0));
-        let rebuilt = member.rebuilt(MemStore::default(), manifest).unwrap();
+    fn a_stream_restores_the_state_and_any_chunk_can_be_made_again(steps in steps(), chunk_bytes in 1usize..3_000) {
+        let mut member = Run::of(&steps).finish();
+        let checkpoint = member.flush(true).unwrap().unwrap();
+        let stream = Stream { checkpoint: &checkpoint, store: &member.store, chunk_bytes, give_way: || {} };
+
+        let manifest = stream.all(1, |chunk, file| {
+            assert_eq!(stream.chunk(chunk.first)?, Some((*chunk, file.to_vec())));
+            disk::write_atomic(&member.disk, &disk::join("snap", &chunk.name()), file).map_err(disk::fatal("write"))
+        });
+        let rebuilt = member.rebuilt(MemStore::default(), &manifest.unwrap()).unwrap();
         prop_assert_eq!(rebuilt.shown().unwrap(), member.shown().unwrap());
     }
 }
@@ -221,7 +220,7 @@ fn reg_14685_defrag_crash() {
 }
 
 #[test]
-fn a_damaged_block_is_never_served_and_a_merge_replaces_it_from_the_snapshot() {
+fn a_damaged_block_is_never_served_and_a_merge_replaces_it_only_if_no_value_is_lost() {
     let wanted = filled().shown().unwrap();
     let (mut keys, mut values) = (0, 0);
     for (generation, block) in
@@ -233,38 +232,20 @@ fn a_damaged_block_is_never_served_and_a_merge_replaces_it_from_the_snapshot() {
         let is_key_frame = member.crashed().is_err();
         *if is_key_frame { &mut keys } else { &mut values } += 1;
         assert_eq!(member.shown().is_ok(), is_key_frame);
-        assert!(is_key_frame || matches!(member.snapshot(), Err(snapshot::Error::Fatal(Fatal::EngineLost(_)))));
+        assert!(is_key_frame || matches!(member.snapshot(), Err(Fatal::EngineLost(_))));
         let scrubbed = member.catalog.generations().find(|one| one.id() == generation).unwrap();
         assert_eq!(
             (0..).map_while(|frame| scrubbed.check(&member.store, frame).unwrap()).filter(Result::is_err).count(),
             1
         );
 
-        member.store.set_snapshot(snapshot::salvage(&member.disk, "snap", Revision::default()..=Revision::new(99, 0)));
-        assert_eq!(member.shown().unwrap(), wanted);
-        while member.merge(&[generation].into()).unwrap() {}
+        let merged =
+            (0..).map(|_| member.merge(&[generation].into())).find(|merged| !matches!(merged, Ok(true))).unwrap();
+        assert_eq!(merged.is_ok(), is_key_frame);
         member.flush(true).unwrap();
-        member.store.set_snapshot(Vec::new());
-        assert_eq!(member.crashed().unwrap().shown().unwrap(), wanted);
+        assert_eq!(member.crashed().unwrap().shown().ok(), is_key_frame.then(|| wanted.clone()));
     }
     assert!(keys > 0 && values > 0);
-}
-
-#[test]
-fn a_snapshot_does_not_read_the_values_of_a_chunk_that_it_shares() {
-    let mut member = Member::new();
-    for n in 0..100 {
-        member.put(key(n), noise(n.into(), 70_000), 0).unwrap();
-        member.flush(true).unwrap();
-    }
-    member.snapshot().unwrap();
-    // Each record has a generation of its own, and a chunk has 60 records.
-    member.store.damage(30, 0);
-    member.put(key(0), noise(0, 100), 0).unwrap();
-    member.snapshot().unwrap();
-    let [older, newer] = &member.snapshots[..] else { panic!("two snapshots") };
-    assert_eq!(older.chunks[0], newer.chunks[0]);
-    assert_eq!(member.rebuilt(MemStore::default(), newer).unwrap().shown().unwrap(), member.shown().unwrap());
 }
 
 #[test]

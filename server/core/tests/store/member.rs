@@ -9,7 +9,7 @@ use mechi_core::flush::flush_all;
 use mechi_core::mvcc::HashJob;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::restore::{rebuild, restore};
-use mechi_core::snapshot::{self, build, manifest::Manifest};
+use mechi_core::snapshot::{build::Builder, manifest::Manifest};
 use mechi_core::store::Store;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
@@ -82,10 +82,12 @@ impl Member {
         self.catalog.step_merge(&self.store).map(|()| is_merging)
     }
 
-    /// Makes a checkpoint, and a snapshot of it.
-    pub(crate) fn snapshot(&mut self) -> Result<(), snapshot::Error> {
+    /// Makes a checkpoint, and writes a snapshot of it.
+    pub(crate) fn snapshot(&mut self) -> Result<(), Fatal> {
         let checkpoint = self.flush(true)?.unwrap();
-        self.snapshots.push(build::build(&self.disk, "snap", 1, &self.store, checkpoint, self.snapshots.last())?);
+        let mut builder = Builder::new(self.disk.clone(), "snap");
+        checkpoint.read_values(&self.store, |entries| builder.add(entries))?;
+        self.snapshots.push(builder.finish(1, checkpoint.meta)?);
         Ok(())
     }
 
@@ -117,8 +119,8 @@ impl Member {
         Self { state, catalog, store, entries, disk, snapshots }
     }
 
-    /// Everything that a reader can see: the state beside keys and values, sums, totals, leases with their keys, and the
-    /// keys at every readable revision.
+    /// Everything that a reader can see: the state beside keys and values, sums, totals, leases with their keys, and
+    /// the keys at every readable revision.
     pub(crate) fn shown(&self) -> Result<Vec<String>, Fatal> {
         let State { mvcc, leases, .. } = &self.state;
         let mut job = HashJob::new(mvcc, 0).unwrap();

@@ -2,7 +2,7 @@
 //! leave, and which files a snapshot consists of.
 
 use crate::member::Member;
-use mechi_core::disk::{self, Disk, File};
+use mechi_core::disk::{self, Disk};
 use mechi_core::snapshot::{self, manifest::Manifest};
 use mechi_core::store::in_memory::MemStore;
 use mechi_core::store::reader::Stored;
@@ -46,18 +46,10 @@ impl goldenscript::Runner for Member {
                 self.replay()?;
                 out = keys(self)?;
             }
-            // snapshot: of a new checkpoint, sharing chunks with the newest snapshot.
+            // snapshot: of a new checkpoint.
             "snapshot" => {
                 self.snapshot()?;
-                let (made, older) = self.snapshots.split_last().ok_or("it was just made")?;
-                out = manifest(made, older.last());
-            }
-            // garbage keep=N: removes every file that the N newest snapshots do not need.
-            "garbage" => {
-                let keep: usize = args.take_key("keep").ok_or("want keep=N")?.parse()?;
-                self.snapshots.drain(..self.snapshots.len().saturating_sub(keep));
-                let freed = snapshot::collect_garbage(&self.disk, "snap", &self.snapshots.iter().collect::<Vec<_>>())?;
-                writeln!(out, "freed {}", if freed > 0 { "some bytes" } else { "nothing" })?;
+                out = manifest(self.snapshots.last().ok_or("it was just made")?);
             }
             "ls" => {
                 for name in self.disk.list("snap")? {
@@ -66,11 +58,6 @@ impl goldenscript::Runner for Member {
                     let suffix = name.rsplit_once('.').map_or("", |(_, suffix)| suffix);
                     writeln!(out, "{suffix} {short}")?;
                 }
-            }
-            // leftover NAME: a file that a killed process left behind.
-            "leftover" => {
-                let name = args.next_pos().ok_or("want a name")?;
-                self.disk.create(&disk::join("snap", name))?.write_at(b"half a file", 0)?;
             }
             // rebuild: the store is gone; the newest intact snapshot fills an empty one.
             "rebuild" => {
@@ -116,15 +103,14 @@ fn generations(Member { catalog, store, .. }: &Member) -> String {
     store.generations().into_iter().map(line).collect()
 }
 
-/// One line, and an indented one for each chunk, marked `shared` if `previous` has it, too.
-fn manifest(Manifest { meta, tally, author, chunks }: &Manifest, previous: Option<&Manifest>) -> String {
+/// One line, and an indented one for each chunk.
+fn manifest(Manifest { meta, tally, author, chunks }: &Manifest) -> String {
     let mut out = format!(
         "snapshot at index {} term {} by {author}: revision {} compacted {}, {} records of {} bytes\n",
         meta.applied_index, meta.applied_term, meta.revision, meta.compact_revision, tally.records, tally.bytes
     );
     for chunk in chunks {
-        let shared = if previous.is_some_and(|previous| previous.chunks.contains(chunk)) { ", shared" } else { "" };
-        let _ = writeln!(out, "  chunk {}..={}: {} records{shared}", chunk.first, chunk.last, chunk.tally.records);
+        let _ = writeln!(out, "  chunk {}..={}: {} records", chunk.first, chunk.last, chunk.tally.records);
     }
     out
 }

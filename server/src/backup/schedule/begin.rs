@@ -4,11 +4,8 @@ use super::Leadership;
 use crate::backup::chain::Backup;
 use crate::backup::layout::{Cluster, Object, Point};
 use crate::backup::{POLL_INTERVAL, coverage, now_ms};
-use crate::storage::recovery::SNAP_DIR;
 use anyhow::{Context, Result, ensure};
-use mechi_core::disk;
-use mechi_core::snapshot;
-use mechi_core::snapshot::chunk::{self, Chunk};
+use mechi_core::outcome::Fatal;
 use mechi_core::types::Index;
 use std::time::Instant;
 
@@ -113,26 +110,31 @@ impl Leadership<'_> {
         Ok(folder)
     }
 
-    /// Makes a snapshot that has the entry `index`, and copies it. The manifest goes last, and completes the copy.
+    /// Makes a checkpoint that has the entry `index`, and copies it. The manifest goes last, and completes the copy.
     fn write_full_copy(&self, folder: &str, index: Index) -> Result<()> {
         let source = &self.shared.source;
         let began = Instant::now();
         tracing::info!(backup = folder, "a new backup begins with a full copy");
 
-        source.keeper.snapshot();
+        source.keeper.checkpoint();
         let time_ms = now_ms();
-        let (mut manifests, _damaged) = snapshot::list(&source.disk, SNAP_DIR)?;
-        let newest = manifests.pop().filter(|manifest| manifest.index() >= index);
-        drop(manifests);
-        let manifest = newest.context("this member cannot make a snapshot: see its log")?;
-        let _pin = source.pins.hold(&manifest);
+        let checkpoint = source.database.pin_checkpoint().filter(|checkpoint| checkpoint.index() >= index);
+        let checkpoint = checkpoint.context("this member cannot make a checkpoint: see its log")?;
 
-        let chunk_count = manifest.chunks.len() as u64;
-        for (position, chunk) in manifest.chunks.iter().enumerate() {
-            let content = self.read_chunk(chunk).inspect_err(|_| source.keeper.repair(&chunk.name()))?;
-            self.put(folder, Object::Chunk(position as u64), &content)?;
-            source.metrics.mechi.backup_copied_ratio.set(position as f64 / chunk_count as f64);
-        }
+        let (mut chunk_count, mut records) = (0, 0);
+        let copied = source.database.stream(&checkpoint).all(source.member, |chunk, content| {
+            self.put(folder, Object::Chunk(chunk_count), content)?;
+            chunk_count += 1;
+            source.metrics.mechi.backup_copied_ratio.set(records as f64 / checkpoint.tally.records as f64);
+            records += chunk.tally.records;
+            anyhow::Ok(())
+        });
+        drop(checkpoint);
+        let manifest = copied.inspect_err(|error| {
+            if let Some(lost @ Fatal::EngineLost(_)) = error.downcast_ref() {
+                (source.on_read_error)(lost);
+            }
+        })?;
 
         // Bring the previous backup up to the start of the new one now, to leave no gap between them. Once the new
         // manifest exists, no later leader will continue the previous backup.
@@ -146,14 +148,6 @@ impl Leadership<'_> {
         let took = format!("{:.1?}", began.elapsed());
         tracing::info!(backup = folder, revision, bytes = manifest.bytes(), took, "the full copy is written");
         Ok(())
-    }
-
-    /// Reads a chunk of this member's snapshot, and checks it.
-    fn read_chunk(&self, chunk: &Chunk) -> Result<Vec<u8>> {
-        let path = disk::join(SNAP_DIR, &chunk.name());
-        let content = disk::read(&self.shared.source.disk, &path)?;
-        chunk::check(chunk, &content, &path)?;
-        Ok(content)
     }
 
     /// Writes an object of the full copy in `folder`.

@@ -12,7 +12,6 @@ use crate::telemetry::logs;
 use anyhow::Result;
 use mechi_core::command;
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::manifest;
 use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::Position;
@@ -25,7 +24,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Prints the WAL. `snapshot` is the newest intact snapshot, and `recorded` the one that the WAL names last.
+/// Prints the WAL. `snapshot` is the last entry of the newest stored state, and `recorded` the one that the WAL names
+/// last.
 pub(super) fn dump(
     disk: &ReadOnly,
     arguments: &Arguments,
@@ -91,15 +91,18 @@ fn print_verdict(
         Err(error) => error,
     };
 
-    // The WAL itself may be whole, and continue a newer snapshot that is damaged.
-    if let Some((index, term)) = recorded
+    // The WAL itself may be whole, and continue a newer checkpoint that is lost.
+    if let Some((index, _)) = recorded
         && recorded > snapshot
     {
         match judge(disk, recorded) {
             Ok(judged) => {
-                out.head("log", &[("verdict", "whole, but a member would not start without its snapshot".into())])?;
-                let what = "the log goes on from this snapshot, of which a file is damaged or missing";
-                out.damage(&format!("snap/{}", manifest::name(index, term)), None, what)?;
+                out.head("log", &[("verdict", "whole, but a member would not start without its checkpoint".into())])?;
+                out.damage(
+                    "store",
+                    None,
+                    &format!("the log goes on from a checkpoint at entry {index}, which is lost"),
+                )?;
                 return Ok(Some(judged));
             }
             Err(after_recorded) => error = after_recorded,

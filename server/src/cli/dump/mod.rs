@@ -14,6 +14,7 @@ mod small;
 mod snapshots;
 mod store;
 
+use crate::storage::recovery::remains::DatabaseFiles;
 use crate::storage::recovery::wal_pair::{self, Tie};
 use anyhow::{Context, Result, bail};
 pub(super) use arguments::Arguments;
@@ -22,7 +23,9 @@ pub(super) use disk::ReadOnly;
 use disk::WAL_FOLDER;
 use fact::Out;
 use mechi_core::disk::join;
+use mechi_core::recovery::salvage::Remains;
 use mechi_core::snapshot;
+use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::wal::inspect;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};
@@ -74,17 +77,19 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     }
     small::dump(&disk, out)?;
 
-    // Checking the WAL needs the newest snapshot, and checking the snapshots needs the WAL's record of them. Errors are
-    // ignored here, because the dumps below report them.
+    // Checking the WAL needs the state that it continues. Errors are ignored here, since the dumps below report them.
     let recorded = inspect::recorded_snapshot(&disk, WAL_FOLDER).ok().flatten();
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
 
     if arguments.wal() {
-        let intact = newest.as_ref().map(|newest| (newest.index(), newest.term()));
+        let databases = DatabaseFiles::all(&arguments.data_dir).unwrap_or_default();
+        let checkpoints =
+            databases.iter().filter_map(|files| Checkpoint::from_bytes(files.checkpoint()?)?.last_entry());
+        let intact = checkpoints.chain(newest.as_ref().map(|newest| (newest.index(), newest.term()))).max();
         log::dump(&disk, arguments, intact, recorded, out)?;
     }
     if arguments.snapshots() {
-        snapshots::dump(&disk, arguments, newest.as_ref(), recorded, out)?;
+        snapshots::dump(&disk, arguments, newest.as_ref(), out)?;
     }
     if arguments.store() {
         store::dump_all(&member, arguments, out)?;

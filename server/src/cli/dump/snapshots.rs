@@ -1,4 +1,4 @@
-//! Prints the snapshots: manifests, their chunks, and whether each is intact.
+//! Prints the snapshots that an older version or a takeover has left: manifests, chunks, and whether each is intact.
 
 use super::arguments::Arguments;
 use super::disk::ReadOnly;
@@ -8,9 +8,8 @@ use anyhow::Result;
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::snapshot::{self, Reader, chunk};
+use mechi_core::snapshot::{self, chunk};
 use mechi_core::store::tally::Tally;
-use mechi_core::types::{Index, Term};
 use mechi_proto::mechipb::StateMeta;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -20,23 +19,13 @@ const FOLDER: &str = "snap";
 
 /// Prints all snapshots, oldest first, and the keys of `newest` if they are asked for.
 ///
-/// `newest` is the newest intact snapshot, and `recorded` the one that the WAL has recorded last.
-pub(super) fn dump(
-    disk: &ReadOnly,
-    arguments: &Arguments,
-    newest: Option<&Manifest>,
-    recorded: Option<(Index, Term)>,
-    out: &mut Out,
-) -> Result<()> {
+/// `newest` is the newest intact snapshot.
+pub(super) fn dump(disk: &ReadOnly, arguments: &Arguments, newest: Option<&Manifest>, out: &mut Out) -> Result<()> {
     let names = match disk.list(FOLDER) {
         Ok(names) => names,
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(error) => return Ok(out.damage(FOLDER, None, &error.to_string())?),
     };
-    if let Some(name) = snapshot::missing_manifest(&names, recorded) {
-        out.damage(&join(FOLDER, &name), None, "the file is missing, and the log has recorded this snapshot")?;
-    }
-
     let named_chunks = print_manifests(disk, &names, out)?;
 
     // A chunk that no manifest names is from an unfinished or partly removed snapshot, or its manifest is damaged.
@@ -79,9 +68,8 @@ fn print_manifests(disk: &ReadOnly, names: &[String], out: &mut Out) -> Result<B
 
 fn read_keys(disk: &ReadOnly, manifest: &Manifest) -> Result<Keys> {
     let mut keys = Keys::default();
-    let mut reader = Reader::new(disk, FOLDER, manifest);
-    while let Some(entries) = reader.next_chunk()? {
-        for entry in &entries {
+    for chunk in &manifest.chunks {
+        for entry in &snapshot::read_chunk(disk, FOLDER, chunk)? {
             keys.add(entry);
         }
     }

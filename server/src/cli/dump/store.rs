@@ -5,7 +5,8 @@ use super::fact::Out;
 use super::keys::Keys;
 use super::snapshots;
 use crate::storage::disk::RealDisk;
-use crate::storage::recovery::folder::{self, STORE_DIR};
+use crate::storage::layout::{STORE_DIR, STORE_DIR_V3};
+use crate::storage::recovery::folder;
 use crate::storage::store::{Checked, SledStore};
 use anyhow::Result;
 use mechi_core::outcome::Fatal;
@@ -39,7 +40,7 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
         &[("folder", name.clone().into()), ("made in", boot.into()), ("bytes", json!(folder::bytes(path)))],
     )?;
 
-    if !path.ends_with(STORE_DIR) {
+    if !path.ends_with(STORE_DIR) && !path.ends_with(STORE_DIR_V3) {
         out.part("format", &[("found", "that of another version: the next start rebuilds it".into())])?;
         return Ok(());
     }
@@ -48,9 +49,7 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
         return Ok(());
     }
 
-    // Name a snapshot folder that does not exist ("none"), so that the store cannot hide damage by falling back on the
-    // snapshots.
-    let store = SledStore::new(RealDisk::new(path.parent().unwrap_or(path)), &name, "none");
+    let store = SledStore::new(RealDisk::new(path.parent().unwrap_or(path)), &name);
     store.set_may_write(false);
     match print_contents(&store, arguments, out) {
         // Report an error of the database as damage, and continue.

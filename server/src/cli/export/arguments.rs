@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
 The data directory is only read, and may be on a full or read-only disk. The folder of FILE needs room for about twice
-the data, or four times if files are damaged. Of several members, export the one with the highest term and index in
-this command's output.
+the data. Of several members, export the one with the highest term and index in this command's output.
 
 Examples:
   mechi export /mnt/backup.db --data-dir=/var/lib/mechi";

@@ -62,12 +62,6 @@ fn describe(loss: &Loss) -> String {
         Loss::End(last) => format!("missing: whatever the WAL had after entry {last}"),
         Loss::Lease(id) => format!("missing: the grant of lease {id:x}, which now has {SALVAGED_LEASE_TTL} s to live"),
         Loss::History(revision) => format!("note: the history up to revision {revision} has gaps, and is compacted"),
-        Loss::Confirmation(range) => {
-            format!(
-                "note: no checksum confirms {}, from a damaged chunk or the WAL",
-                span("revision", "revisions", range)
-            )
-        }
         Loss::Correction(file) => format!("note: the damage in {file} was taken for one flipped bit, and corrected"),
         Loss::Outcomes(range, after) => {
             format!(

@@ -1,8 +1,7 @@
 //! `mechi export`: writes a snapshot in etcd's format from the data directory of a stopped member, which it only reads.
 //!
-//! The member's database is not opened, because sled writes when it opens one, and because its format differs between
-//! releases. Instead, the newest snapshot and the WAL are replayed into a scratch database. If they are damaged, the
-//! state is salvaged from whatever intact copies remain.
+//! It copies the member's checkpoint into a scratch database, and replays the WAL there. If they are damaged, it
+//! salvages what is intact.
 
 mod arguments;
 mod losses;
@@ -45,9 +44,9 @@ fn export(arguments: &Arguments) -> Result<String> {
     let scratch = Scratch::beside(arguments)?;
 
     eprintln!("reading {}", data_dir.display());
-    let store = SledStore::new(RealDisk::new(&scratch.path).with_syncs(false), "store", state::SNAP);
+    let store = SledStore::new(RealDisk::new(&scratch.path).with_syncs(false), "store");
     let mut notes = Vec::new();
-    let (state, catalog) = state::read(arguments, &scratch.path, &store, &mut notes)?;
+    let (state, catalog) = state::read(arguments, &store, &mut notes)?;
     if !state.quotas.is_empty() {
         notes.push("the file has the quota rules: Mechi restores them, and etcd does not enforce them".to_owned());
     }

@@ -1,7 +1,7 @@
 //! Computes the state of a stopped member from its files, which it only reads.
 //!
-//! Normally it loads the newest intact snapshot and replays the WAL after it, like a member that has lost its database.
-//! If these files are damaged, a *salvage* searches all files for an intact copy of each record. If gaps remain, the
+//! Like a start, it takes the first whole state that the WAL continues: the checkpoint, a snapshot that an older
+//! version has left, or the empty state. If there is none, a *salvage* saves what is intact. If gaps remain, the
 //! operator must accept them with `--allow-loss`.
 
 use super::arguments::Arguments;
@@ -10,20 +10,23 @@ use crate::cli::dump::ReadOnly;
 use crate::limits::EXPORT_RESIDENT_BYTES_MAX;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::{self, Identity, UnknownFormat};
-use crate::storage::recovery::salvage::DatabaseFiles;
+use crate::storage::recovery::remains::DatabaseFiles;
 use crate::storage::recovery::wal_pair::{self, Tie};
 use crate::storage::recovery::wal_tag;
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::apply::state::State;
-use mechi_core::disk::{Disk, sectors};
+use mechi_core::disk::sectors;
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::restore;
+use mechi_core::recovery::replay::check_continues;
+use mechi_core::recovery::restore::{self, Filling};
 use mechi_core::recovery::salvage::{self, Damaged, Evidence, Reading, Remains, Salvage};
 use mechi_core::snapshot;
 use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::store::Store;
 use mechi_core::store::catalog::{Catalog, Sizes};
-use mechi_core::types::MemberId;
+use mechi_core::store::checkpoint::Checkpoint;
+use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::{Recovered, inspect};
 use std::fs;
 use std::io::ErrorKind;
@@ -32,22 +35,17 @@ use std::path::Path;
 /// The folder of the WAL, below `member/`.
 const WAL: &str = "wal";
 
-/// The folder of the snapshots, below `member/` and in the scratch folder.
-pub(super) const SNAP: &str = "snap";
+/// The folder of the snapshots, below `member/`.
+const SNAP: &str = "snap";
 
 const UNREADABLE_ADVICE: &str = "check disk, mount and permissions";
 
 /// No file shows which of two clusters is the member's own, so only the operator can choose.
-const MIXED_FILES_ADVICE: &str = "nothing was exported. Only if you know that the snapshots and the database are this \
-    member's own, move the WAL away, and export them with --without-log";
+const MIXED_FILES_ADVICE: &str = "nothing was exported. Only if you know that the database is this member's own, \
+    move the WAL away, and export it with --without-log";
 
 /// Computes the state, with its older values in `store`. Adds any remarks for the operator to `notes`.
-pub(super) fn read(
-    arguments: &Arguments,
-    scratch_dir: &Path,
-    store: &SledStore,
-    notes: &mut Vec<String>,
-) -> Result<(State, Catalog)> {
+pub(super) fn read(arguments: &Arguments, store: &SledStore, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
     let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
     let Identity { cluster_id, member_id, voters, .. } = read_identity(&arguments.data_dir, notes)?;
 
@@ -64,21 +62,8 @@ pub(super) fn read(
     }
     evidence.check_intact_entries(&member).context(MIXED_FILES_ADVICE)?;
 
-    let scratch_disk = &RealDisk::new(scratch_dir).with_syncs(false);
-    scratch_disk.create_dir(SNAP)?;
-    let scratch = salvage::Scratch { disk: scratch_disk, dir: SNAP, store, resident_bytes: EXPORT_RESIDENT_BYTES_MAX };
-    let mut salvage = Salvage::new(member, database, &evidence, scratch);
-
-    if arguments.without_log {
-        let newest = salvage.newest()?.context(
-            "without its WAL the directory has no complete snapshot or checkpoint: --allow-loss saves what is left",
-        )?;
-        notes.push(format!("the WAL was ignored: all writes after revision {} are missing", newest.meta.revision));
-        return Ok(salvage.load(Some(&newest))?);
-    }
-
-    let reader = Reader { arguments, disk, store, evidence: &evidence, voters: &voters };
-    reader.read(&mut salvage, notes)
+    let reader = Reader { arguments, member, store, database, evidence: &evidence };
+    if arguments.without_log { reader.read_without_log(notes) } else { reader.read(notes) }
 }
 
 /// Reads the member's ids. If their file is missing or damaged, returns ids of 0, which a salvage treats as unknown.
@@ -94,13 +79,14 @@ fn read_identity(data_dir: &Path, notes: &mut Vec<String>) -> Result<Identity> {
     }
 }
 
-/// Computes a member's state from its snapshots and its WAL.
+/// Computes a member's state from its files.
 struct Reader<'a> {
     arguments: &'a Arguments,
-    disk: &'a ReadOnly,
+    member: Damaged<'a, ReadOnly>,
+    /// The scratch database.
     store: &'a SledStore,
+    database: &'a DatabaseFiles,
     evidence: &'a Evidence,
-    voters: &'a [u64],
 }
 
 /// A state after the replay of the WAL.
@@ -111,39 +97,29 @@ struct Replayed {
     uncertain_entries: u64,
 }
 
-impl Reader<'_> {
-    fn read<R: Remains>(
-        &self,
-        salvage: &mut Salvage<'_, ReadOnly, R, RealDisk, SledStore>,
-        notes: &mut Vec<String>,
-    ) -> Result<(State, Catalog)> {
-        let newest = self.newest_snapshot(notes)?;
-        let wal = self.open_wal(newest.as_ref());
-        if let Ok(wal) = &wal {
-            self.evidence.check_origin(self.disk, wal).context(MIXED_FILES_ADVICE)?;
+impl<'a> Reader<'a> {
+    fn read(self, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
+        let snapshot = self.newest_snapshot(notes)?;
+        if let Ok(wal) = self.open_wal(None) {
+            self.evidence.check_origin(self.member.disk, &wal).context(MIXED_FILES_ADVICE)?;
         }
 
-        let from_snapshot = wal.and_then(|wal| {
-            self.evidence.check_wal(self.disk, &wal)?;
-            let (state, catalog) = match &newest {
-                Some(manifest) => restore::rebuild(self.store, self.disk, SNAP, manifest, Sizes::default())?,
-                None => salvage.load(None)?,
-            };
-            self.replay(state, catalog, wal)
-        });
+        let replayed = match self.replay_checkpoint() {
+            Ok(Some(replayed)) => Ok(replayed),
+            Ok(None) => self.replay_snapshot(snapshot.as_ref()),
+            Err(error) if is_damage(&error) => self.replay_snapshot(snapshot.as_ref()).map_err(|_| error),
+            Err(error) => Err(error),
+        };
 
-        let replayed = match from_snapshot {
+        let replayed = match replayed {
             Ok(replayed) => replayed,
             Err(error) if is_damage(&error) => {
-                eprintln!("the intact snapshots and the WAL do not suffice ({error}): looking for intact copies");
-                let Some(complete) = salvage.complete()? else {
-                    let takes_uncommitted = !self.arguments.only_committed;
-                    return losses::accept(salvage.partial(takes_uncommitted)?, self.arguments.allow_loss, notes);
-                };
-
-                notes.push("files are damaged, but all data had an intact copy: nothing is missing".into());
-                let (state, catalog) = salvage.load(Some(&complete))?;
-                self.replay(state, catalog, self.open_wal(Some(&complete))?)?
+                eprintln!("the member's files are damaged ({error}): looking for what is intact");
+                if !snapshot::list(self.member.disk, SNAP)?.0.is_empty() {
+                    eprintln!("the snapshots are not searched: `mechi export` of 0.4.0 may save more from them");
+                }
+                let Arguments { only_committed, allow_loss, .. } = *self.arguments;
+                return losses::accept(self.salvage().partial(!only_committed)?, allow_loss, notes);
             }
             Err(error @ Fatal::Io { .. }) => return Err(error).context(UNREADABLE_ADVICE),
             Err(error) => return Err(error.into()),
@@ -154,17 +130,68 @@ impl Reader<'_> {
         Ok((replayed.state, replayed.catalog))
     }
 
+    /// Returns the state of the checkpoint or, if that is not whole, of a snapshot.
+    fn read_without_log(self, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
+        let (disk, store, snapshot) = (self.member.disk, self.store, self.newest_snapshot(notes)?);
+        let (state, catalog) = match (self.salvage().checkpoint()?, snapshot) {
+            (Some(whole), _) => whole,
+            (None, Some(manifest)) => restore::rebuild(store, disk, SNAP, &manifest, Sizes::default())?,
+            (None, None) => {
+                bail!("without its WAL the directory has no complete checkpoint: --allow-loss saves what is left")
+            }
+        };
+
+        notes.push(format!("the WAL was ignored: all writes after revision {} are missing", state.mvcc.revision()));
+        Ok((state, catalog))
+    }
+
+    fn salvage(self) -> Salvage<'a, ReadOnly, DatabaseFiles, SledStore> {
+        let scratch = salvage::Scratch { store: self.store, resident_bytes: EXPORT_RESIDENT_BYTES_MAX };
+        Salvage::new(self.member, self.database, self.evidence, scratch)
+    }
+
+    /// Copies the checkpoint, and applies the WAL after it. Returns `None` if the member has no checkpoint.
+    fn replay_checkpoint(&self) -> Result<Option<Replayed>, Fatal> {
+        let checkpoint = self.database.checkpoint().and_then(Checkpoint::from_bytes);
+        let Some(mut checkpoint) = checkpoint.filter(|found| !self.evidence.is_foreign(&found.meta, &self.member))
+        else {
+            return Ok(None);
+        };
+        let wal = self.open_wal(checkpoint.last_entry())?;
+        self.evidence.check_wal(self.member.disk, &wal)?;
+        check_continues(&wal, checkpoint.index())?;
+
+        let original = SledStore::new(RealDisk::new(self.database.folder()), "");
+        original.set_may_write(false);
+        checkpoint.read_keys(&original, &mut |_| Ok(()))?;
+        let mut filling = Filling::new(Sizes::default());
+        checkpoint.read_values(&original, |entries| filling.add(self.store, &entries))?;
+        filling.commit(self.store, checkpoint.meta, Some(checkpoint.tally))?;
+
+        let (state, catalog) = restore::reload(self.store, Sizes::default())?;
+        self.replay(state, catalog, wal).map(Some)
+    }
+
+    /// Applies the WAL to a `snapshot`, or to the empty state.
+    fn replay_snapshot(&self, snapshot: Option<&Manifest>) -> Result<Replayed, Fatal> {
+        let wal = self.open_wal(snapshot.map(|manifest| (manifest.index(), manifest.term())))?;
+        self.evidence.check_wal(self.member.disk, &wal)?;
+
+        self.store.retain(&[])?;
+        let (state, catalog) = match snapshot {
+            Some(manifest) => restore::rebuild(self.store, self.member.disk, SNAP, manifest, Sizes::default())?,
+            None => (State::empty(), Catalog::new(Sizes::default())),
+        };
+        self.replay(state, catalog, wal)
+    }
+
     /// The newest intact snapshot. Adds a note about the damaged ones.
     ///
     /// # Errors
     ///
     /// The folder cannot be read, or this version is too old for a snapshot.
     fn newest_snapshot(&self, notes: &mut Vec<String>) -> Result<Option<Manifest>> {
-        let (newest, errors) = match snapshot::newest_verified(self.disk, SNAP) {
-            Err(Fatal::Io { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(None),
-            listed => listed?,
-        };
-
+        let (newest, errors) = snapshot::newest_verified(self.member.disk, SNAP)?;
         for error in errors {
             if matches!(error, Fatal::TooOld { .. }) {
                 return Err(error.into());
@@ -175,15 +202,14 @@ impl Reader<'_> {
         Ok(newest)
     }
 
-    /// Reads the WAL after the snapshot `base`.
-    fn open_wal(&self, base: Option<&Manifest>) -> Result<Recovered, Fatal> {
-        let position = base.map(|base| (base.index(), base.term()));
-        inspect::recovered(self.disk, WAL, position, EXPORT_RESIDENT_BYTES_MAX)
+    /// Reads the WAL after the entry `base`.
+    fn open_wal(&self, base: Option<(Index, Term)>) -> Result<Recovered, Fatal> {
+        inspect::recovered(self.member.disk, WAL, base, EXPORT_RESIDENT_BYTES_MAX)
     }
 
     /// Applies the WAL to a whole state.
     fn replay(&self, mut state: State, mut catalog: Catalog, mut wal: Recovered) -> Result<Replayed, Fatal> {
-        state.init_voters(self.voters.iter().copied().map(MemberId));
+        state.init_voters(self.member.voters.iter().copied().map(MemberId));
 
         // The WAL's commit index lags, so after a kill there may be acknowledged writes above it. By default, apply all
         // entries.
@@ -192,7 +218,13 @@ impl Reader<'_> {
         if !self.arguments.only_committed {
             wal.hard_state.commit = last;
         }
-        self.evidence.replay((&mut state, &mut catalog), self.store, self.disk, wal, EXPORT_RESIDENT_BYTES_MAX)?;
+        self.evidence.replay(
+            (&mut state, &mut catalog),
+            self.store,
+            self.member.disk,
+            wal,
+            EXPORT_RESIDENT_BYTES_MAX,
+        )?;
 
         let last_certain = if self.arguments.only_committed { state.applied_index } else { commit };
         Ok(Replayed { state, catalog, uncertain_entries: last.saturating_sub(last_certain) })
@@ -215,7 +247,7 @@ impl Reader<'_> {
 fn is_damage(error: &Fatal) -> bool {
     match error {
         Fatal::Io { source, .. } => source.kind() == ErrorKind::NotFound || sectors::is_unreadable(source),
-        Fatal::Corrupt { .. } => true,
+        Fatal::Corrupt { .. } | Fatal::EngineLost(_) => true,
         _ => false,
     }
 }

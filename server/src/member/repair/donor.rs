@@ -1,10 +1,10 @@
 //! The side of a repair that runs on the *donor*, the healthy member from which a damaged member fetches a snapshot.
 //!
 //! The donor first commits a *barrier*: an entry without effect, which proves that the cluster has a majority without
-//! the damaged member. It then makes a snapshot that includes the barrier.
+//! the damaged member. It then makes a checkpoint that includes the barrier, and offers its snapshot.
 
 use crate::member::handle::MemberHandle;
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use mechi_core::auth::Caller;
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_proto::mechipb::ClusterInit;
@@ -32,6 +32,9 @@ pub struct Donation {
     pub barrier: Index,
     /// The index and term of a snapshot that includes the barrier; `None` until the donor has made one.
     pub snapshot: Option<(Index, Term)>,
+    /// The estimated size of that snapshot, if the donor streams it. 0.4.0 does not.
+    #[serde(default)]
+    pub streamed_bytes: Option<u64>,
 }
 
 impl MemberHandle {
@@ -55,8 +58,9 @@ impl MemberHandle {
             Some(barrier) => barrier,
             None => self.commit_barrier(member_id).await?,
         };
-        let snapshot = self.0.peers.donate(barrier).await.map_err(|why| anyhow!(why))?;
-        Ok(Donation { barrier, snapshot })
+        let offer = self.0.peers.donate(MemberId(member_id), barrier);
+        let snapshot = offer.map(|offer| (offer.index, offer.term));
+        Ok(Donation { barrier, snapshot, streamed_bytes: offer.and_then(|offer| offer.streamed_bytes) })
     }
 
     /// Commits an entry without effect, and asks for a snapshot that covers it. Returns its index or a later one.
@@ -65,7 +69,7 @@ impl MemberHandle {
         self.driver().propose(&Caller::Member, Command::ClusterInit(ClusterInit::default())).await?;
         let barrier = self.reads().state.read().applied_index;
 
-        self.0.keeper.want_snapshot();
+        self.0.keeper.want_checkpoint();
         tracing::warn!(member = format!("{member_id:x}"), barrier, "a damaged member repairs itself from this one");
         Ok(barrier)
     }

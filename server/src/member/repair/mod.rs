@@ -6,7 +6,7 @@
 //! 1. The member finds a *donor*: another member of its cluster that knows a leader.
 //! 2. The donor commits a *barrier*, an entry that shows that the others have a majority without this member.
 //! 3. The member fetches a snapshot that covers the barrier.
-//! 4. Only then are the damaged files moved aside, so a repair that fails earlier leaves them for a salvage.
+//! 4. Only then are the damaged files moved aside, so a repair that fails earlier leaves them for an export.
 
 pub mod donor;
 
@@ -21,20 +21,18 @@ use crate::limits::{INCOMING_PEER_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAI
 use crate::peer::hello::CallingPeer;
 use crate::peer::{Peers, PeersConfig, Timeouts, Transport, peers};
 use crate::storage::disk::RealDisk;
-use crate::storage::recovery::free_space::{Freed, free_ballast, free_evidence};
+use crate::storage::recovery::free_space::{free_ballast, free_spare};
 use crate::storage::recovery::identity::Identity;
-use crate::storage::recovery::replace::{self, DAMAGED_DIR, FETCHED_DIR, Remains};
-use crate::storage::recovery::{self, folder};
+use crate::storage::recovery::replace::{self, DAMAGED_DIR, Remains};
+use crate::storage::recovery::{self, RECEIVED_DIR, folder};
 use crate::storage::space;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use donor::{Donation, Request};
-use mechi_core::disk::{self, join};
-use mechi_core::snapshot::manifest::{self, Manifest};
-use mechi_core::snapshot::read_manifest;
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_proto::etcdserverpb as pb;
+use mechi_proto::mechipeerpb::SnapshotOffer;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, interval_at, sleep, timeout};
@@ -91,10 +89,10 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         let bootstrap = Bootstrap { identity, members: donor.info.members.into_iter().map(Into::into).collect() };
         let settings = settings(self.config, &bootstrap)?;
 
-        let index = snapshot.index();
+        let (index, _) = snapshot;
         let aside = disk.resolve(DAMAGED_DIR);
         let install = move || {
-            replace::install(&disk, &settings, &snapshot).context("replace the damaged files")?;
+            replace::install(&disk, &settings, snapshot).context("replace the damaged files")?;
             drop(locks);
             recovery::open(&settings).map(drop)
         };
@@ -105,7 +103,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
     }
 
     /// Fetches a snapshot. After a failure it begins again with a new barrier, perhaps from another donor.
-    async fn fetch_from_any_donor(&self, disk: &RealDisk, remains: &Remains) -> Result<(Donor, Manifest)> {
+    async fn fetch_from_any_donor(&self, disk: &RealDisk, remains: &Remains) -> Result<(Donor, (Index, Term))> {
         let mut attempts = 0;
         loop {
             let donor = self.find_donor(remains).await?;
@@ -230,10 +228,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
     }
 
     /// Waits for the donor's snapshot and fetches it, with a log line from time to time.
-    async fn fetch(&self, disk: &RealDisk, donor: &Donor) -> Result<Manifest> {
-        make_room_for_manifest(disk)?;
-        disk::ensure_dir(disk, FETCHED_DIR).with_context(|| format!("create {FETCHED_DIR}"))?;
-
+    async fn fetch(&self, disk: &RealDisk, donor: &Donor) -> Result<(Index, Term)> {
         let from = donor.reply.label();
         tracing::info!(from, barrier = donor.request.barrier, "a majority is healthy: fetching a snapshot");
         let fetched = self.fetch_when_ready(disk, donor);
@@ -244,26 +239,27 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
             tokio::select! {
                 done = &mut fetched => return done.with_context(|| format!("fetch a snapshot from {from}")),
                 _ = ticks.tick() => {
-                    tracing::info!(from, bytes = folder::bytes(&disk.resolve(FETCHED_DIR)), "the repair is under way");
+                    tracing::info!(from, bytes = folder::bytes(&disk.resolve(RECEIVED_DIR)), "the repair is under way");
                 }
             }
         }
     }
 
-    async fn fetch_when_ready(&self, disk: &RealDisk, donor: &Donor) -> Result<Manifest> {
+    async fn fetch_when_ready(&self, disk: &RealDisk, donor: &Donor) -> Result<(Index, Term)> {
         let waited = timeout(REPAIR_SNAPSHOT_WAIT_MAX, self.wait_for_snapshot(donor)).await;
-        let (index, term) = waited.context("it has made no snapshot")??;
+        let offer = waited.context("it has made no snapshot")??;
 
         let config = self.peers_config(disk, donor)?;
-        Peers::fetch_donated(config, MemberId(donor.info.member_id), index, term).await.map_err(|why| anyhow!(why))?;
-        Ok(read_manifest(disk, &join(FETCHED_DIR, &manifest::name(index, term)))?)
+        Peers::fetch_donated(config, MemberId(donor.info.member_id), offer).await.map_err(|why| anyhow!(why))?;
+        Ok((offer.index, offer.term))
     }
 
-    /// Polls the donor until it has a snapshot that covers the barrier. Returns the snapshot's last entry.
-    async fn wait_for_snapshot(&self, donor: &Donor) -> Result<(Index, Term)> {
+    /// Polls the donor until it offers a snapshot that covers the barrier.
+    async fn wait_for_snapshot(&self, donor: &Donor) -> Result<SnapshotOffer> {
         loop {
-            match self.ask(&donor.reply, donor.request).await?.snapshot {
-                Some(snapshot) => return Ok(snapshot),
+            let Donation { snapshot, streamed_bytes, .. } = self.ask(&donor.reply, donor.request).await?;
+            match snapshot {
+                Some((index, term)) => return Ok(SnapshotOffer { index, term, keeps_reserves: false, streamed_bytes }),
                 None => sleep(RETRY_INTERVAL).await,
             }
         }
@@ -283,9 +279,8 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
             tls: self.tls.clone(),
             source: self.config.peer_source,
             disk: disk.clone(),
-            snapshots: FETCHED_DIR.to_owned(),
-            pins: Default::default(),
-            repair: Arc::new(|_| {}),
+            database: None,
+            on_read_error: Arc::new(|_| {}),
             applied: Arc::new(|| 0),
             election_timeout,
             message_bytes_max: peers::message_bytes_max(),
@@ -300,28 +295,12 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
     }
 }
 
-/// Frees space for the snapshot's manifest if the disk is full. Room for the chunks is made later, because their size
-/// is known only from the manifest.
-fn make_room_for_manifest(disk: &RealDisk) -> Result<()> {
-    let (total, free) = space::disk_bytes(disk.root()).context("query the disk's free space")?;
-    if free >= space::two_segments_bytes(total) {
-        return Ok(());
-    }
-
-    // First delete the files that were kept from an earlier repair or divergence.
-    let freed_bytes = free_evidence(disk)?;
-    if freed_bytes == 0 {
-        free_ballast(disk)?;
-    }
-    Ok(())
-}
-
-/// Deletes the files that were kept from an earlier repair or divergence or, if there are none, the ballast. Returns
+/// Deletes the files that were kept from an earlier repair or, if there are none, the ballast. Returns
 /// whether any space was freed.
 ///
 /// The files that this repair replaces stay until the snapshot is complete.
 fn free_spare_files(disk: &RealDisk) -> bool {
-    free_evidence(disk).is_ok_and(|bytes| bytes > 0) || matches!(free_ballast(disk), Ok(Freed::Ballast(_)))
+    free_spare(disk).is_ok_and(|bytes| bytes > 0) || free_ballast(disk).unwrap_or(false)
 }
 
 fn url_texts(urls: &[Url]) -> Vec<String> {

@@ -5,27 +5,21 @@ use crate::api::connection::{Handlers, Limits, Listener, serve};
 use crate::config::urls::Url;
 use crate::config::{Keepalive, SocketOptions};
 use crate::storage::disk::RealDisk;
-use crate::storage::pinned_files::Pins;
+use crate::storage::store::{Database, SledStore};
 use crate::telemetry::metrics::names::Network;
 use axum::Router;
 use bytes::Bytes;
-use mechi_core::apply::state::State;
-use mechi_core::disk;
 use mechi_core::disk::crash_images::Numbers;
 use mechi_core::input::Input;
 use mechi_core::lease::Remaining;
-use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Error;
-use mechi_core::snapshot::chunk;
-use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::entry::Entry;
 use mechi_core::store::tally::Tally;
-use mechi_core::types::record::Record;
+use mechi_core::types::record::{Fields, Record};
 use mechi_core::types::{Index, LeaseId, MemberId, Revision, Term};
 use mechi_proto::mechipb::StateMeta;
-use mechi_proto::mvccpb::KeyValue;
 use parking_lot::{Condvar, Mutex};
-use prost::Message as _;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -138,7 +132,6 @@ impl Place {
             let _in = runtime.enter();
             Listener::bind(&Url::parse(url).unwrap(), SocketOptions::default()).unwrap()
         };
-        std::fs::create_dir_all(dir.path().join("snap")).unwrap();
         Self { id: MemberId(id), runtime, listener, dir }
     }
 
@@ -158,9 +151,11 @@ impl Place {
             tls: None,
             source: None,
             disk: RealDisk::new(self.dir.path()),
-            snapshots: "snap".into(),
-            pins: Arc::default(),
-            repair: Arc::new(|_| {}),
+            database: Some(Arc::new(Database {
+                catalog: Catalog::new(Sizes::default()).into(),
+                store: SledStore::new(RealDisk::new(self.dir.path()), "store"),
+            })),
+            on_read_error: Arc::new(|_| {}),
             applied: Arc::new(|| 0),
             // A busy machine may stand still for seconds.
             election_timeout: DEADLINE,
@@ -192,7 +187,7 @@ impl Place {
         let (heard, hearing) = channel();
         let gate = Arc::<Gate>::default();
         let local = local(heard, gate.clone());
-        let pins = config.pins.clone();
+        std::fs::create_dir_all(self.dir.path().join("member")).unwrap();
         let (id, url) = (self.id, self.url());
         let (stop, stopped) = watch::channel(false);
         let keepalive = Keepalive { interval: None, timeout: DEADLINE };
@@ -203,7 +198,7 @@ impl Place {
             drop(serve(self.listener, Handlers { http: None, http2: Some(peers.service()) }, limits, stopped));
             peers
         };
-        End { id, url, peers, runtime: Some(self.runtime), hearing, gate, pins, dir: self.dir, _stop: stop }
+        End { id, url, peers, runtime: Some(self.runtime), hearing, gate, dir: self.dir, _stop: stop }
     }
 }
 
@@ -215,7 +210,6 @@ pub(super) struct End {
     runtime: Option<Runtime>,
     hearing: Receiver<Heard>,
     pub(super) gate: Arc<Gate>,
-    pub(super) pins: Arc<Pins>,
     pub(super) dir: Arc<tempfile::TempDir>,
     _stop: watch::Sender<bool>,
 }
@@ -314,37 +308,27 @@ pub(super) fn connected(ends: &[End]) {
     }
 }
 
-/// Writes a snapshot with random chunks; equal `seeds` give equal chunks.
-pub(super) fn snapshot(dir: &std::path::Path, index: Index, term: Term, seeds: &[u64]) -> Manifest {
-    let disk = RealDisk::new(dir);
-    let (mut chunks, mut entries, mut tally) = (Vec::new(), Vec::new(), Tally::default());
-    for (at, seed) in seeds.iter().enumerate() {
-        let mut numbers = Numbers::new(*seed);
-        let value: Vec<u8> = (0..150_000).flat_map(|_| numbers.next_number().to_le_bytes()).collect();
-        let main = 2 + at as i64;
-        let record = KeyValue {
-            key: Bytes::from_static(b"key"),
-            value: value.into(),
-            create_revision: 2,
-            mod_revision: main,
-            version: main - 1,
-            lease: 0,
-        };
-        let record = Record::from_wire(&record.encode_to_vec());
+/// Gives a member a checkpoint at `index`, with `count` more records of 1.2 MB that do not compress. Returns its tally.
+pub(super) fn checkpoint(end: &End, index: Index, count: u64) -> Tally {
+    let Database { catalog, store } = &**end.peers.shared.config.database.as_ref().unwrap();
+    let mut catalog = catalog.write();
+    let mut tally = catalog.stored_checkpoint().map_or_else(Tally::default, |stored| stored.tally);
+
+    for _ in 0..count {
+        let main = tally.records as i64 + 2;
+        let mut numbers = Numbers::new(tally.records);
+        let value: Vec<u8> = (0..150_000).flat_map(|_| numbers.below(u64::MAX).to_le_bytes()).collect();
+        let record = Record::encode(&Fields { key: b"key", value: &value, mod_revision: main, ..Fields::default() });
         let entry = Entry::new(Revision::new(main, 0), false, record);
-        let (chunk, file) = chunk::encode(std::slice::from_ref(&entry));
-        entries.push(entry);
-        disk::write_atomic(&disk, &format!("snap/{}", chunk.name()), &file).unwrap();
-        tally.merge(&chunk.tally);
-        chunks.push(chunk);
+        tally.add(entry.summary());
+        catalog.append(store, &[entry]).unwrap();
     }
-    let revision = 1 + seeds.len() as i64;
-    let content_sum = Mvcc::restore(revision, -1, entries).unwrap().mvcc.content_sum();
-    let meta =
-        StateMeta { applied_index: index, applied_term: term, revision, content_sum, ..State::empty().to_meta() };
-    let manifest = Manifest { meta, tally, author: 1, chunks };
-    disk::write_atomic(&disk, &format!("snap/{}", manifest.name()), &manifest.encode()).unwrap();
-    manifest
+
+    let meta = StateMeta { applied_index: index, applied_term: 2, revision: i64::from(u32::MAX), ..Default::default() };
+    let checkpoint = catalog.checkpoint(store, meta, tally).unwrap();
+    checkpoint.commit(store).unwrap();
+    catalog.set_stored_checkpoint(checkpoint);
+    tally
 }
 
 /// Forwards connections to an address, and cuts the first one that returns so many bytes.

@@ -3,18 +3,21 @@
 //! A first start writes it after the WAL's first segment, so a directory with an identity must also have a WAL.
 //!
 //! The file's format number also stops an older version from opening newer data: every version reads this file first,
-//! and refuses a number that it does not know. Without that check, an older version would skip a snapshot of a newer
-//! feature level, find that the WAL lacks the entries before it, and report the WAL as corrupt.
+//! and refuses a number that it does not know. An older version takes the database for a cache, and would
+//! delete the only copy of the state.
 
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
-use mechi_core::feature_level;
 
 /// The file's path in the data directory.
 pub const PATH: &str = "member/identity";
 
 const MAGIC: &[u8; 8] = b"MECHI-ID";
-const FIRST_FORMAT: u32 = 1;
+/// The format of a directory whose database is the only copy of the state. All formats have the same layout.
+const FORMAT: u32 = 5;
+
+/// The newest format that 0.4.0 opens. Up to it, a directory has a snapshot from which its WAL continues.
+const FORMAT_WITH_SNAPSHOTS: u32 = 4;
 
 // The offsets of the header's fields. The token, the voters and a CRC-32C follow the header.
 const FORMAT_OFFSET: usize = 8;
@@ -23,20 +26,6 @@ const MEMBER_ID_OFFSET: usize = 24;
 const TOKEN_BYTES_OFFSET: usize = 32;
 const VOTER_COUNT_OFFSET: usize = 36;
 const HEADER_BYTES: usize = 40;
-
-/// A format of the file. All formats have the same layout.
-struct Format {
-    number: u32,
-    /// The file gets this format once the newest snapshot has this feature level.
-    feature_level: u32,
-}
-
-const FORMATS: [Format; 4] = [
-    Format { number: FIRST_FORMAT, feature_level: 0 },
-    Format { number: 2, feature_level: feature_level::DOWNGRADE },
-    Format { number: 3, feature_level: feature_level::GUARDED_REMOVALS },
-    Format { number: 4, feature_level: feature_level::QUOTA_RULES },
-];
 
 /// Which cluster and member a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,12 +48,7 @@ pub struct UnknownFormat(u32);
 impl Identity {
     /// Encodes the file; docs/reference/formats.md has the byte table.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_as(FIRST_FORMAT)
-    }
-
-    /// Encodes the file once in each known format.
-    pub(super) fn encodings(&self) -> Vec<Vec<u8>> {
-        FORMATS.iter().map(|format| self.encode_as(format.number)).collect()
+        self.encode_as(FORMAT)
     }
 
     fn encode_as(&self, format: u32) -> Vec<u8> {
@@ -100,7 +84,7 @@ impl Identity {
         let u32_at = |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("four bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
         let number = u32_at(FORMAT_OFFSET);
-        if !FORMATS.iter().any(|format| format.number == number) {
+        if !(1..=FORMAT).contains(&number) {
             bail!(UnknownFormat(number));
         }
 
@@ -136,6 +120,16 @@ impl Identity {
         disk::write_atomic(disk, PATH, &bytes).context("write the identity")
     }
 
+    /// Writes the identity in the format that 0.4.0 opens; durable when it returns.
+    pub(super) fn store_for_downgrade<D: Disk>(&self, disk: &D) -> Result<()> {
+        disk::write_atomic(disk, PATH, &self.encode_as(FORMAT_WITH_SNAPSHOTS)).context("write the identity")
+    }
+
+    /// Whether the directory has this identity in the current format.
+    pub(super) fn is_stored<D: Disk>(&self, disk: &D) -> bool {
+        disk::read(disk, PATH).is_ok_and(|stored| stored == self.encode())
+    }
+
     /// Checks that `found` has the same ids as `self`. The start determines `self` before it locks the directory, and
     /// reads `found` afterwards.
     ///
@@ -159,25 +153,6 @@ impl Identity {
             self.cluster_id
         )
     }
-}
-
-/// Updates the file's format number to match the feature `level` of the newest snapshot.
-pub fn mark_level<D: Disk>(disk: &D, level: u32) {
-    // A failure is harmless to this version, which reads all formats. The next snapshot or start tries again.
-    if let Err(error) = write_format(disk, level) {
-        tracing::warn!(error = format!("{error:#}"), "failed to set the format of {PATH}");
-    }
-}
-
-fn write_format<D: Disk>(disk: &D, level: u32) -> Result<()> {
-    let format = FORMATS.iter().rfind(|format| level >= format.feature_level).expect("the first fits every level");
-
-    let stored = disk::read(disk, PATH)?;
-    let wanted = Identity::decode(&stored)?.encode_as(format.number);
-    if stored != wanted {
-        disk::write_atomic(disk, PATH, &wanted)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,14 +1,11 @@
 //! Opens a data directory after a clean stop, a crash or a power cut, and restores the member's state from it.
 //!
-//! `<data-dir>/member/` holds `identity`, `founders`, `wal/`, `snap/`, `ballast` and `store-v3/`. The WAL may have a
-//! folder of its own instead. The state comes from the database's checkpoint and the WAL after it.
+//! `<data-dir>/member/` holds `identity`, `founders`, `wal/`, `ballast` and `store-v5/`. The WAL may have a folder of
+//! its own instead. The state is the database's checkpoint and the WAL after it.
 //!
 //! `start.rs` contains the steps in order. A start first reads and compares all files (`examine.rs`), and only then
-//! writes. If it finds damage, it uses the first of these remedies that loses no data:
-//!
-//! 1. It rebuilds the database from a snapshot and the WAL (`database.rs`).
-//! 2. It makes a new snapshot from the intact parts of all files ([`salvage`]).
-//! 3. It fails with [`Damaged`]. The caller may then install a peer's snapshot ([`replace`]).
+//! writes. If it finds damage that parity does not heal, it fails with [`Damaged`], and has changed nothing. The caller
+//! may then install a peer's snapshot ([`replace`]).
 
 mod locks;
 mod unique_id;
@@ -20,17 +17,22 @@ pub mod wal_pair;
 pub mod small_files;
 mod unsynced;
 pub mod folder;
+pub mod remains;
+
+pub mod doubts;
+
 pub mod replace;
 pub mod free_space;
 mod owner;
 mod database;
-pub mod salvage;
 mod overlay;
 mod examine;
 mod start;
 
-pub use super::layout::{SNAP_DIR, WAL_DIR};
-pub use folder::set_stores_aside;
+pub mod downgrade;
+
+pub use super::layout::{RECEIVED_DIR, SNAP_DIR, WAL_DIR};
+pub use database::remove_received;
 pub(crate) use locks::LOCK;
 pub use locks::Locks;
 pub use owner::{is_blank, owner};
@@ -41,9 +43,7 @@ use crate::storage::disk::RealDisk;
 use crate::storage::store::Database;
 use identity::Identity;
 use mechi_core::apply::state::State;
-use mechi_core::snapshot::Damage;
-use mechi_core::snapshot::manifest::Manifest;
-use mechi_core::store::usable_checkpoint::Unusable;
+use mechi_core::disk::Damage;
 use mechi_core::types::entry::LogTail;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::{Wal, WalOptions};
@@ -89,10 +89,6 @@ pub struct Opened {
     pub state: State,
     /// The database; it may lack the newest changes of [`Opened::state`].
     pub database: Arc<Database>,
-    /// Why the database had to be rebuilt from snapshot and WAL.
-    pub rebuilt: Option<Unusable>,
-    /// The snapshots on disk, oldest first.
-    pub snapshots: Vec<Manifest>,
     /// The WAL.
     pub wal: Wal<RealDisk>,
     /// Index and term of the last entry applied.
@@ -109,8 +105,6 @@ pub struct Opened {
 pub struct Audit {
     /// Files that the start has written again.
     pub repaired: Vec<Damage>,
-    /// Damaged files of snapshots, which the start did not need.
-    pub snapshots: Vec<Damage>,
     /// The small files that the scrubber checks from now on.
     pub small_files: Vec<SmallFile>,
 }

@@ -4,20 +4,19 @@
 //! Writes go to the scratch folder instead. A member must be able to start on a full disk, so if deleting the ballast
 //! does not make enough room, all further blocks are kept in memory. Dropping the overlay discards all its writes.
 
-use super::{free_space, salvage};
+use super::free_space;
 use crate::limits::REHEARSAL_SPARE_BYTES;
 use crate::storage::disk::RealDisk;
 use crate::storage::disk_size;
-use crate::storage::layout::{SCRATCH_DIR, SNAP_DIR};
+use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR};
 use crate::storage::store::SledStore;
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Store;
-use mechi_core::store::entry::Entry;
-use mechi_core::types::Revision;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
 /// The part (1/n) of the process's memory that blocks may take. The replay needs an equal part for its values.
 const MEMORY_SHARE: u64 = 4;
@@ -50,7 +49,7 @@ impl<'a> Overlay<'a> {
             disk,
             database,
             sealed,
-            scratch: SledStore::new(disk.clone().with_syncs(false), &join(SCRATCH_DIR, "store"), SNAP_DIR),
+            scratch: SledStore::new(disk.clone().with_syncs(false), &join(SCRATCH_DIR, "store")),
             checkpoint: RefCell::default(),
             in_memory: RefCell::default(),
             memory_left: Cell::new(memory_bytes / MEMORY_SHARE),
@@ -59,9 +58,9 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// Whether it reads the member's database.
-    pub(super) fn has_database(&self) -> bool {
-        self.database.is_some()
+    /// Whether the scratch folder has failed, which says nothing about the database.
+    pub(super) fn has_failed(&self) -> bool {
+        self.scratch.check().is_err()
     }
 
     /// Whether anything was written to the overlay.
@@ -170,16 +169,17 @@ impl Store for Overlay<'_> {
     fn note_damage(&self, id: u64) {
         self.store_of(id).note_damage(id);
     }
-
-    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-        self.scratch.salvage(revisions)
-    }
 }
 
 impl Drop for Overlay<'_> {
     fn drop(&mut self) {
         // A failed close does not matter, because the store's files are removed next.
         let _ = self.scratch.close();
-        salvage::remove_scratch(self.disk);
+        remove_scratch(self.disk);
     }
+}
+
+/// Removes the scratch folder, which a crash may also have left behind.
+pub(super) fn remove_scratch(disk: &RealDisk) {
+    own_files::remove(disk, Folder::Member, MEMBER_DIR, "salvage");
 }

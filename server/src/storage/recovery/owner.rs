@@ -7,9 +7,9 @@
 use super::identity::{self, Identity, UnknownFormat};
 use super::small_files::ADVERTISED;
 use super::wal_pair::{self, Tie};
-use super::{refusal, replace};
+use super::{refusal, remains, replace};
 use crate::storage::disk::RealDisk;
-use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk, join, own_files};
 use mechi_core::outcome::Fatal;
@@ -80,13 +80,18 @@ fn holds_data(disk: &RealDisk) -> Result<bool> {
     if exists(ADVERTISED)? || exists(replace::REPAIR_MARKER)? {
         return Ok(true);
     }
-    if holds_snapshot(disk)? || holds_used_wal(disk)? {
+    if holds_database(disk)? || holds_snapshot(disk)? || holds_used_wal(disk)? {
         return Ok(true);
     }
 
     // The last start may have had its WAL in another folder.
     let Some(tie) = Tie::read(disk, MEMBER_DIR)? else { return Ok(false) };
     holds_used_wal(&disk.clone().with_wal_dir(Some(tie.other.into())))
+}
+
+/// Whether the directory contains a database with a checkpoint.
+fn holds_database(disk: &RealDisk) -> Result<bool> {
+    Ok(remains::read_checkpoint(&disk.resolve(STORE_DIR))?.is_some())
 }
 
 /// Whether the directory contains a snapshot file of Mechi. etcd's snapshots are named like manifests, so a file with

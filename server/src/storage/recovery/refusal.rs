@@ -4,14 +4,11 @@
 //! with a peer's snapshot. After a [`doubtful`] error it just stops, because the files may be intact and only
 //! inaccessible.
 
-use crate::limits::DAMAGED_FILES_NAMED_MAX;
 use crate::storage::disk::RealDisk;
-use crate::storage::layout::{SNAP_DIR, WAL_DIR};
+use crate::storage::layout::WAL_DIR;
 use anyhow::{Error, anyhow};
 use mechi_core::disk::join;
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot::{self, Damage};
-use mechi_core::wal::inspect;
 use rustix::io::Errno;
 use std::fmt::Display;
 use std::io;
@@ -86,54 +83,10 @@ pub(super) fn advise(error: Error, member: u64) -> Error {
     }
 }
 
-/// Explains why the WAL and the snapshots could not be opened.
-///
-/// An error about the WAL may really be caused by a snapshot: if the snapshot is unusable, the WAL seems to lack its
-/// beginning. So this also checks the files of all snapshots.
-pub(super) fn of_base(disk: &RealDisk, error: Fatal, member: u64) -> Error {
-    if !matches!(error, Fatal::Corrupt { .. }) {
-        return advise(error.into(), member);
-    }
-
-    let recorded = inspect::recorded_snapshot(disk, WAL_DIR).ok().flatten();
-    let mut found = match snapshot::all_damage(disk, SNAP_DIR, recorded) {
-        Ok(found) => found,
-        Err(error) => return unreadable(error, Some(member)),
-    };
-
-    // A file of a newer version is not damaged, and must not be repaired.
-    if let Some(position) = found.iter().position(|damage| matches!(damage.error, Fatal::TooOld { .. })) {
-        return found.swap_remove(position).error.into();
-    }
-
-    // A damaged snapshot may be the whole cause of the error. In that case, check the WAL separately, and report it
-    // only if it is damaged too.
-    let wal_error = if found.is_empty() { Some(error) } else { inspect::judge(disk, WAL_DIR, recorded).err() };
-    if let Some(error) = wal_error {
-        let path = if let Fatal::Corrupt { file, .. } = &error { join(WAL_DIR, file) } else { WAL_DIR.to_owned() };
-        found.insert(0, Damage { path, error });
-    }
-
-    let what = describe(disk, &found);
-    let is_unreadable = |damage: &Damage| matches!(damage.error, Fatal::Io { .. }) && !is_missing(disk, damage);
-    if found.iter().any(is_unreadable) { unreadable(what, Some(member)) } else { damaged(what, Some(member)) }
-}
-
-/// Names the first few damaged files, and counts the others.
-fn describe(disk: &RealDisk, found: &[Damage]) -> String {
-    let mut parts = Vec::new();
-    for damage in found.iter().take(DAMAGED_FILES_NAMED_MAX) {
-        let state = if is_missing(disk, damage) { "missing" } else { "damaged" };
-        parts.push(format!("{} is {state} ({})", disk.resolve(&damage.path).display(), damage.error));
-    }
-
-    let unnamed_count = found.len() - parts.len();
-    if unnamed_count > 0 {
-        parts.push(format!("`mechi dump` shows {unnamed_count} more"));
-    }
-    parts.join("; ")
-}
-
-fn is_missing(disk: &RealDisk, damage: &Damage) -> bool {
-    disk.resolve(&damage.path).try_exists().is_ok_and(|exists| !exists)
+/// Explains why the WAL could not be opened.
+pub(super) fn of_wal(disk: &RealDisk, error: Fatal, member: u64) -> Error {
+    let Fatal::Corrupt { file, .. } = &error else { return advise(error.into(), member) };
+    let path = disk.resolve(&join(WAL_DIR, file));
+    let state = if path.try_exists().is_ok_and(|exists| !exists) { "missing" } else { "damaged" };
+    damaged(format!("{} is {state} ({error})", path.display()), Some(member))
 }

@@ -1,29 +1,26 @@
-//! Replaces the damaged files of a member with a snapshot that was fetched from a peer.
+//! Replaces the damaged files of a member with a database that was received from a peer.
 //!
 //! The identity file is moved aside first, and written again last. If the process crashes in between, the next start
 //! finds data without an identity, treats that as damage, and repeats the repair.
 
 use super::identity::{self, Identity};
 use super::locks::{Locks, lock_data_dir, lock_wal_dir};
-use super::salvage::read_checkpoint;
+use super::remains::read_checkpoint;
 use super::{Settings, folder, founders, wal_pair};
 use crate::storage::disk::{RealDisk, is_lost};
-use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, STORE_DIR_V3, WAL_DIR};
 use anyhow::{Context, Result};
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::repair;
 use mechi_core::snapshot;
-use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::checkpoint::Checkpoint;
+use mechi_core::types::{Index, Term};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::StateMeta;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-
-/// The folder into which the snapshot is fetched.
-pub const FETCHED_DIR: &str = "member/fetched";
 
 /// The folder that keeps the damaged files of the last repair. With `--wal-dir`, the WAL's files go to
 /// `<wal-dir>/damaged` instead.
@@ -71,7 +68,10 @@ pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
 
 /// The metadata of the newest readable checkpoint or snapshot; empty if there is none.
 pub fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
-    let checkpoint = read_checkpoint(&disk.resolve(STORE_DIR))?.and_then(Checkpoint::from_bytes);
+    let mut checkpoints = Vec::new();
+    for dir in [STORE_DIR_V3, STORE_DIR] {
+        checkpoints.extend(read_checkpoint(&disk.resolve(dir))?.and_then(Checkpoint::from_bytes));
+    }
     let (manifests, _) = match snapshot::list(disk, SNAP_DIR) {
         Ok(listed) => listed,
         // A lost folder counts as empty.
@@ -80,28 +80,28 @@ pub fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
         Err(error) => return Err(error.into()),
     };
 
-    let metas = manifests.into_iter().map(|manifest| manifest.meta).chain(checkpoint.map(|checkpoint| checkpoint.meta));
+    let metas = manifests
+        .into_iter()
+        .map(|manifest| manifest.meta)
+        .chain(checkpoints.into_iter().map(|checkpoint| checkpoint.meta));
     Ok(metas.max_by_key(|meta| meta.applied_index).unwrap_or_default())
 }
 
-/// Moves the WAL, the snapshots and the identity aside, and rebuilds the data directory from `snapshot`, whose files
-/// are in [`FETCHED_DIR`].
+/// Moves the WAL, the database and the identity aside, and begins a WAL after the received database, which ends with
+/// the entry `last`. The next start puts that database in its place.
 ///
 /// The directory must be locked. The snapshot must include the repair's barrier, which is an entry that the other
 /// members have committed without this member (see [`repair`]).
-pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Result<()> {
+pub fn install(disk: &RealDisk, settings: &Settings, last: (Index, Term)) -> Result<()> {
     mark_under_way(disk, settings)?;
     move_damaged_aside(disk)?;
 
-    let is_needed = |name: &str| name == snapshot.name() || snapshot.chunks.iter().any(|chunk| chunk.name() == name);
-    move_files(disk, FETCHED_DIR, SNAP_DIR, is_needed)?;
-    repair::begin_wal(disk, WAL_DIR, settings.wal, snapshot)?;
+    repair::begin_wal(disk, WAL_DIR, settings.wal, last)?;
     let is_new_wal = true;
     wal_pair::tie(disk, is_new_wal)?;
     settings.identity.store(disk)?;
 
     disk::remove(disk, REPAIR_MARKER)?;
-    own_files::remove(disk, Folder::Member, MEMBER_DIR, "fetched");
     Ok(disk.sync_dir(MEMBER_DIR)?)
 }
 
@@ -130,7 +130,13 @@ fn move_damaged_aside(disk: &RealDisk) -> Result<()> {
     let identifies_member = |name: &str| join(MEMBER_DIR, name) == identity::PATH || name == wal_pair::FILE;
     move_files(disk, MEMBER_DIR, DAMAGED_DIR, identifies_member)?;
 
-    folder::set_stores_aside(disk.root())?;
+    // An interrupted repair may have kept a database already.
+    let (own, kept) = (disk.resolve(STORE_DIR), disk.resolve(&damaged_store_dir()));
+    if folder::is_there(&own)? && !folder::is_there(&kept)? {
+        fs::rename(&own, &kept).with_context(|| format!("move {} to {}", own.display(), kept.display()))?;
+        folder::return_foreign(Folder::Database, &kept, &own);
+    }
+    folder::set_stores_aside(disk, None)?;
     move_files(disk, WAL_DIR, &wal_aside, is_wal_file)?;
     move_files(disk, SNAP_DIR, &snap_aside, |name| own_files::is_chunk(name) || own_files::is_manifest(name))
 }
@@ -140,11 +146,15 @@ fn damaged_wal_dir(disk: &RealDisk) -> String {
     if disk.has_separate_wal_dir() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") }
 }
 
+fn damaged_store_dir() -> String {
+    STORE_DIR.replacen(MEMBER_DIR, DAMAGED_DIR, 1)
+}
+
 fn damaged_snap_dir() -> String {
     join(DAMAGED_DIR, "snap")
 }
 
-/// Deletes the WAL and the snapshots that a finished repair has replaced, and returns their bytes. Their folder stays,
+/// Deletes the WAL and the database that a finished repair has replaced, and returns their bytes. Their folder stays,
 /// since [`last_repair_time`] reads its modification time.
 pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
     if folder::is_there(&disk.resolve(REPAIR_MARKER))? {
@@ -153,7 +163,8 @@ pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
 
     let wal = own_files::remove_all(disk, Folder::Wal, &damaged_wal_dir(disk), |_| true);
     let snapshots = own_files::remove_all(disk, Folder::Snapshots, &damaged_snap_dir(), |_| true);
-    Ok(wal.bytes + snapshots.bytes)
+    let database = own_files::remove_all(disk, Folder::Database, &damaged_store_dir(), |_| true);
+    Ok(wal.bytes + snapshots.bytes + database.bytes)
 }
 
 /// Returns the Unix time of the last repair, or 0 if [`DAMAGED_DIR`] does not exist.

@@ -1,4 +1,4 @@
-//! The small files beside the WAL and the snapshots.
+//! The small files beside the WAL and the database.
 //!
 //! Only a start reads these files, so damage would go unnoticed until the member fails to start. A running member
 //! therefore keeps their content in memory, and the scrubber compares the files with that copy and rewrites them if
@@ -22,15 +22,13 @@ pub const ADVERTISED: &str = "member/advertised";
 pub struct SmallFile {
     /// Its path in the data directory.
     pub path: String,
-    /// Every content that counts as valid. There is at least one, and all have the same length. A repair writes the
-    /// first.
-    contents: Vec<Vec<u8>>,
+    content: Vec<u8>,
 }
 
 impl SmallFile {
     /// A file that must hold `bytes`.
     pub fn new(path: String, bytes: Vec<u8>) -> Self {
-        Self { path, contents: vec![bytes] }
+        Self { path, content: bytes }
     }
 
     /// Remembers a file as it is; `None` if it cannot be read.
@@ -44,8 +42,7 @@ impl SmallFile {
     ///
     /// [`Fatal::Corrupt`] if it differs, and [`Fatal::Io`] if it cannot be read.
     pub fn check(&self, disk: &RealDisk) -> Result<(), Fatal> {
-        let wanted = &self.contents[0];
-        debug_assert!(self.contents.iter().all(|content| content.len() == wanted.len()));
+        let wanted = &self.content;
 
         disk.uncache(&self.path);
         // Reading one more byte detects a file that has grown.
@@ -53,7 +50,7 @@ impl SmallFile {
         let read = disk.open(&self.path).and_then(|file| file.read_at(&mut found, 0));
         let read_bytes = read.map_err(disk::fatal(format!("read {}", self.path)))?;
         found.truncate(read_bytes);
-        if self.contents.contains(&found) {
+        if found == *wanted {
             return Ok(());
         }
 
@@ -64,13 +61,13 @@ impl SmallFile {
 
     /// Writes the file again; durable when it returns.
     pub fn rewrite(&self, disk: &RealDisk) -> io::Result<()> {
-        disk::write_atomic(disk, &self.path, &self.contents[0])
+        disk::write_atomic(disk, &self.path, &self.content)
     }
 }
 
 /// The small files of a directory that was just opened, except [`ADVERTISED`], which the start writes later.
 pub(super) fn files(disk: &RealDisk, settings: &Settings, identity: &Identity, state: &State) -> Vec<SmallFile> {
-    let mut files = vec![SmallFile { path: identity::PATH.to_owned(), contents: identity.encodings() }];
+    let mut files = vec![SmallFile::new(identity::PATH.to_owned(), identity.encode())];
 
     for (dir, name) in [(MEMBER_DIR, wal_pair::FILE), (MEMBER_DIR, wal_tag::FILE), (WAL_DIR, wal_pair::FILE)] {
         if let Some(file) = SmallFile::remember(disk, &join(dir, name)) {

@@ -10,9 +10,9 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 
 use mechi_core::flush::{evict_all, flush_all};
-use mechi_core::snapshot::build;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::wal::record::Record;
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -67,14 +67,29 @@ fn flush(Opened { state, database, .. }: &mut Opened, with_checkpoint: bool) -> 
     flush_all(&mut state.mvcc, meta, &mut database.catalog.write(), &database.store).unwrap()
 }
 
-fn snapshot(opened: &mut Opened) {
-    let checkpoint = flush(opened, true).unwrap();
-    let made = build::build(&opened.disk, SNAP_DIR, 2, &opened.database.store, checkpoint, opened.snapshots.last());
-    let made = made.unwrap();
-    opened.wal.append(&[Record::Snapshot { index: made.index(), term: made.term() }]).unwrap();
+/// Makes a checkpoint, and trims the WAL up to it.
+fn trim(opened: &mut Opened) {
+    let (index, term) = flush(opened, true).unwrap().last_entry().unwrap();
+    opened.wal.append(&[Record::Snapshot { index, term }]).unwrap();
     opened.wal.sync().unwrap();
-    opened.wal.trim(made.index()).unwrap();
-    opened.snapshots.push(made);
+    opened.wal.trim(index).unwrap();
+}
+
+/// Like [`run`], with so many more keys that the WAL has lost its beginning.
+fn run_and_trim(dir: &Path) -> Opened {
+    let mut opened = run(dir);
+    put(&mut opened, 60..200);
+    trim(&mut opened);
+    put(&mut opened, 200..210);
+    opened
+}
+
+/// The content of all files below `dir`.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    paths
+        .flat_map(|path| if path.is_dir() { files(&path) } else { [(path.clone(), fs::read(path).unwrap())].into() })
+        .collect()
 }
 
 fn assert_holds(opened: &Opened, count: u32) {
@@ -87,15 +102,15 @@ fn assert_holds(opened: &Opened, count: u32) {
     assert!(opened.state.applied_index <= opened.tail.hard_state.commit);
 }
 
-/// Writes 60 keys, which are then spread over two snapshots, a checkpoint, an open generation and the WAL.
+/// Writes 60 keys, which are then spread over three sealed generations, an open one and the WAL, which has them all.
 fn run(dir: &Path) -> Opened {
     let mut opened = open(&settings(dir, "boot-1")).unwrap();
     assert!(opened.is_first_start && opened.boot == 1);
     assert_eq!(opened.state.conf, Configuration::founding([MemberId(2)]));
     put(&mut opened, 0..20);
-    snapshot(&mut opened);
+    trim(&mut opened);
     put(&mut opened, 20..40);
-    snapshot(&mut opened);
+    trim(&mut opened);
     put(&mut opened, 40..45);
     flush(&mut opened, true);
     put(&mut opened, 45..50);
@@ -130,7 +145,7 @@ fn after_a_kill_or_a_power_cut_only_the_open_generation_is_dropped_and_no_value_
         let dir = tempfile::tempdir().unwrap();
         garble(&kill(run(dir.path())).join("00000004/db"));
         let opened = open(&settings(dir.path(), boot)).unwrap();
-        assert_eq!((opened.rebuilt.as_ref(), opened.boot, opened.is_first_start), (None, 2, false));
+        assert_eq!((opened.audit.repaired.len(), opened.boot, opened.is_first_start), (0, 2, false));
         assert_eq!((opened.state.mvcc.cold_keys(), opened.database.store.list().unwrap()), (45, vec![1, 2, 3]));
         assert_eq!(opened.database.store.take_reads(), 3, "one key frame of each generation");
         assert_holds(&opened, 60);
@@ -138,7 +153,7 @@ fn after_a_kill_or_a_power_cut_only_the_open_generation_is_dropped_and_no_value_
 }
 
 #[test]
-fn a_damaged_database_is_rebuilt() {
+fn a_damaged_database_is_rebuilt_from_a_whole_wal_and_else_refused_unchanged() {
     type Damage = fn(&Path);
     let damages: [(&str, Damage); 7] = [
         ("deleted", |store| fs::remove_dir_all(store).unwrap()),
@@ -153,8 +168,15 @@ fn a_damaged_database_is_rebuilt() {
         let dir = tempfile::tempdir().unwrap();
         damage(&kill(run(dir.path())));
         let opened = open(&settings(dir.path(), "boot-1")).unwrap();
-        assert!(opened.rebuilt.is_some(), "{name}");
+        assert_eq!(opened.audit.repaired.len(), 1, "{name}");
         assert_holds(&opened, 60);
+
+        let dir = tempfile::tempdir().unwrap();
+        damage(&kill(run_and_trim(dir.path())));
+        let before = files(dir.path());
+        let error = open(&settings(dir.path(), "boot-1")).err().unwrap();
+        assert!(error.is::<Damaged>() && format!("{error:#}").contains("store-v5 is"), "{name}: {error:#}");
+        assert!(files(dir.path()) == before, "{name}");
     }
 }
 
@@ -171,7 +193,7 @@ fn one_file_of_the_checkpoint_is_enough_and_a_start_writes_the_other_again() {
         harm(&store.join(name));
 
         let opened = open(&settings(dir.path(), "boot-1")).unwrap();
-        assert_eq!((opened.rebuilt.as_ref(), opened.audit.repaired.len()), (None, usize::from(is_damage)), "{name}");
+        assert_eq!(opened.audit.repaired.len(), usize::from(is_damage), "{name}");
         assert_holds(&opened, 60);
         assert_eq!(fs::read(store.join(name)).unwrap(), intact);
     }
@@ -193,16 +215,93 @@ fn after_a_crash_between_the_checkpoints_two_files_the_newer_one_counts_and_repl
 }
 
 #[test]
-fn with_a_damaged_database_and_a_damaged_newest_snapshot_the_older_snapshot_is_used() {
+fn a_suspect_database_is_read_whole_and_a_diverged_one_is_never_used() {
     let dir = tempfile::tempdir().unwrap();
-    let opened = run(dir.path());
-    let (older, newest) = (opened.snapshots[0].clone(), &opened.snapshots[1]);
-    let own = newest.chunks.iter().find(|chunk| !older.chunks.contains(chunk)).unwrap();
-    garble(&opened.disk.resolve(SNAP_DIR).join(own.name()));
-    garble(&kill(opened).join("00000002/db"));
-    let opened = open(&settings(dir.path(), "boot-1")).unwrap();
-    assert_eq!((&opened.snapshots[..], opened.audit.snapshots.len()), (&[older][..], 1));
-    assert_holds(&opened, 60);
+    let disk = RealDisk::new(dir.path().join("data"));
+    let start = || open(&settings(dir.path(), "boot-1"));
+    let store = kill(run_and_trim(dir.path()));
+
+    doubts::Doubt::Suspect.raise(&disk).unwrap();
+    kill(start().unwrap());
+    assert!(!store.join("suspect").exists());
+
+    // The first block of a generation has values, which a start does not usually read.
+    let log = store.join("00000001/db");
+    let intact = fs::read(&log).unwrap();
+    let mut damaged = intact.clone();
+    let at = intact.windows(5).position(|bytes| bytes == b"key-0").unwrap();
+    damaged[at] ^= 1;
+    fs::write(&log, damaged).unwrap();
+    fs::File::options().write(true).open(log.with_file_name("seal")).unwrap().set_len(2_048).unwrap();
+    kill(start().unwrap());
+    doubts::Doubt::Suspect.raise(&disk).unwrap();
+    assert!(start().err().unwrap().is::<Damaged>());
+
+    fs::write(&log, intact).unwrap();
+    kill(start().unwrap());
+    doubts::Doubt::Diverged.raise(&disk).unwrap();
+    assert!(format!("{:#}", start().err().unwrap()).contains("differs from the majority's"));
+}
+
+/// Copies the folder `from`, which need not exist yet at `to`.
+fn copy(from: &Path, to: &Path) {
+    for (path, bytes) in files(from) {
+        let target = to.join(path.strip_prefix(from).unwrap());
+        fs::create_dir_all(target.parent().unwrap()).unwrap();
+        fs::write(target, bytes).unwrap();
+    }
+}
+
+#[test]
+fn a_received_database_replaces_the_members_own_only_if_it_is_whole() {
+    let peer = tempfile::tempdir().unwrap();
+    let newer = kill(run_and_trim(peer.path()));
+    let intact: fn(&Path) = |_| {};
+    let lacks_records: fn(&Path) = |store| fs::remove_dir_all(store.join("00000002")).unwrap();
+
+    for (harm, keys) in [(intact, 200), (remove_checkpoint, 60), (lacks_records, 60)] {
+        let dir = tempfile::tempdir().unwrap();
+        let received = kill(run(dir.path())).with_file_name("received");
+        copy(&newer, &received);
+        harm(&received);
+
+        for _start in 0..2 {
+            let opened = open(&settings(dir.path(), "boot-1")).unwrap();
+            assert_holds(&opened, keys);
+            assert!(!received.exists());
+            kill(opened);
+        }
+    }
+}
+
+#[test]
+fn a_directory_in_the_format_with_snapshots_is_migrated_from_its_database_or_its_snapshot() {
+    let keep: fn(&Path) = |_| {};
+    let delete: fn(&Path) = |store| fs::remove_dir_all(store).unwrap();
+    let lose_a_value: fn(&Path) = |store| {
+        let mut bytes = fs::read(store.join("00000001/db")).unwrap();
+        let at = bytes.windows(5).position(|bytes| bytes == b"key-0").unwrap();
+        bytes[at] ^= 1;
+        fs::write(store.join("00000001/db"), bytes).unwrap();
+        fs::remove_file(store.join("00000001/seal")).unwrap();
+    };
+
+    for harm in [keep, delete, lose_a_value] {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path(), "boot-1");
+        assert_eq!(downgrade::run(run_and_trim(dir.path()), &settings.identity).unwrap(), 210);
+        let member = settings.data_dir.join("member");
+        assert_eq!(fs::read(member.join("identity")).unwrap()[8], 4);
+        harm(&member.join("store-v3"));
+
+        let opened = open(&settings).unwrap();
+        free_space::tidy(&opened.disk).unwrap();
+        assert_holds(&opened, 210);
+        assert_eq!(fs::read(member.join("identity")).unwrap()[8], 5);
+        assert!(files(&member.join("snap")).is_empty() && !member.join("store-v3").exists());
+        kill(opened);
+        assert_holds(&open(&settings).unwrap(), 210);
+    }
 }
 
 #[test]
@@ -233,20 +332,13 @@ fn another_members_directory_is_refused() {
 }
 
 #[test]
-fn files_are_deleted_in_the_order_of_the_list() {
+fn a_full_disk_frees_what_was_set_aside_and_the_ballast() {
     let dir = tempfile::tempdir().unwrap();
     remove_checkpoint(&kill(run(dir.path())));
     let opened = open(&settings(dir.path(), "boot-2")).unwrap();
     assert!(free_space::resize_ballast(&opened.disk, 1 << 20).unwrap());
-    let free = || Some(free_space::free_spare(&opened.disk, SNAP_DIR).unwrap());
-    let freed: Vec<_> = std::iter::from_fn(|| free().filter(|freed| *freed != free_space::Freed::Nothing)).collect();
-    assert!(matches!(freed[0], free_space::Freed::Aside(1..)), "{freed:?}");
-    assert!(freed[1..].iter().all(|freed| matches!(freed, free_space::Freed::Older { trim: 40, .. })));
-    assert_eq!(
-        free_space::free_ballast(&opened.disk).unwrap(),
-        free_space::Freed::Ballast(1 << 20),
-        "with the bytes that it held"
-    );
+    let free = || (free_space::free_spare(&opened.disk).unwrap() > 0, free_space::free_ballast(&opened.disk).unwrap());
+    assert_eq!([free(), free()], [(true, true), (false, false)]);
     drop(opened);
     assert_holds(&open(&settings(dir.path(), "boot-3")).unwrap(), 60);
 }
@@ -409,24 +501,24 @@ fn assert_start_needs(paths: &[&str]) {
     }
 
     let opened = open(&settings).unwrap();
-    assert_eq!(opened.rebuilt, None);
+    assert!(opened.audit.repaired.is_empty());
     assert_holds(&opened, 60);
 }
 
 #[test]
 fn an_unreachable_database_is_not_taken_for_an_empty_one() {
-    assert_start_needs(&["member/store-v3", "member/store-v3/checkpoint"]);
+    assert_start_needs(&["member/store-v5", "member/store-v5/checkpoint", "member/store-v5/00000002"]);
 }
 
 #[test]
 fn a_failed_search_for_databases_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let count = || salvage::DatabaseFiles::all(dir.path()).map(|databases| databases.len());
-    assert_eq!(count().unwrap(), 1);
+    let count = || remains::DatabaseFiles::all(dir.path()).map(|databases| databases.len());
+    assert_eq!(count().unwrap(), 2);
 
     let member = dir.path().join("member");
     fs::create_dir_all(member.join("aside-0")).unwrap();
-    assert_eq!(count().unwrap(), 2);
+    assert_eq!(count().unwrap(), 3);
 
     let error = while_unreachable(&member, count).unwrap_err().to_string();
     assert!(error.starts_with(&format!("read {}:", member.display())), "{error}");
@@ -443,7 +535,7 @@ fn a_repair_does_not_take_unreachable_files_for_lost_ones() {
     let store = kill(run(dir.path()));
     let disk = RealDisk::new(dir.path().join("data"));
 
-    for path in ["member/store-v3/checkpoint", SNAP_DIR] {
+    for path in ["member/store-v5/checkpoint", SNAP_DIR] {
         let error = while_unreachable(&disk.resolve(path), || replace::examine(&disk).unwrap_err());
         assert!(format!("{error:#}").contains(path), "{error:#}");
     }
@@ -462,7 +554,7 @@ fn an_unreachable_file_does_not_count_as_synced() {
     kill(opened);
 
     let check = || unsynced::Unsynced::check(&disk, "boot-1");
-    let (log, blob) = ("member/store-v3/00000099/db", "member/store-v3/00000099/blobs/1");
+    let (log, blob) = ("member/store-v5/00000099/db", "member/store-v5/00000099/blobs/1");
     fs::create_dir_all(disk.resolve(blob).parent().unwrap()).unwrap();
     for path in [log, blob] {
         fs::write(disk.resolve(path), "records").unwrap();

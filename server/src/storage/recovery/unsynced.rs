@@ -6,7 +6,7 @@
 
 use super::refusal::Damaged;
 use crate::storage::disk::RealDisk;
-use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
+use crate::storage::layout::{MEMBER_DIR, RECEIVED_DIR, SNAP_DIR, STORE_DIR, STORE_DIR_V3, WAL_DIR};
 use anyhow::{Context, Result};
 use mechi_core::disk::own_files::Folder;
 use mechi_core::disk::{self, Disk, join};
@@ -54,7 +54,9 @@ impl Unsynced {
                  machine may lose acknowledged writes and the whole directory; use it for tests only"
             );
         } else if unsynced != Self::No {
-            sync_tree(disk, STORE_DIR, Folder::Database)?;
+            for dir in [STORE_DIR, STORE_DIR_V3, RECEIVED_DIR] {
+                sync_tree(disk, dir, Folder::Database)?;
+            }
             for dir in [WAL_DIR, SNAP_DIR, MEMBER_DIR] {
                 sync_files(disk, dir)?;
             }

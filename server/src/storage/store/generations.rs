@@ -4,8 +4,8 @@
 //! caller waits for the result with a timeout. A read normally needs no call: it reads sled's file on its own thread.
 //!
 //! After a hang or a failed write, the store is *lost*: every later call fails with the reason of the first failure. A
-//! hang does not mean that the files are damaged. A failed read does not mark the store as lost, because parity or a
-//! snapshot may still have the records.
+//! hang does not mean that the files are damaged. A failed read does not mark the store as lost, because parity may
+//! still restore the records.
 //!
 //! sled never calls fsync. A generation is durable only once it is [sealed](super::sealed).
 
@@ -18,19 +18,16 @@ use super::workers::Workers;
 use crate::failpoint::failpoint;
 use crate::fatal::guarded;
 use crate::limits::{STORE_OPEN_TIMEOUT, STORE_TIMEOUT};
-use crate::storage::disk::RealDisk;
+use crate::storage::disk::{RealDisk, is_lost};
 use crate::storage::layout::generation_name;
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
-use mechi_core::snapshot;
 use mechi_core::store::Store;
-use mechi_core::store::entry::Entry;
-use mechi_core::types::Revision;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::RecvTimeoutError;
@@ -42,7 +39,6 @@ use std::time::Duration;
 pub struct SledStore {
     disk: RealDisk,
     dir: String,
-    snapshots: String,
     generations: OpenGenerations,
     workers: Workers,
     /// The number of reads since the last [`SledStore::take_reads`].
@@ -53,8 +49,6 @@ pub struct SledStore {
     checkpoint: Mutex<Option<Stored>>,
     /// Why the store is lost, if it is.
     lost: OnceLock<String>,
-    /// Whether the store was lost because a call did not return.
-    has_hung: AtomicBool,
     /// Whether the files may be changed.
     may_write: AtomicBool,
 }
@@ -68,20 +62,17 @@ enum CallError {
 }
 
 impl SledStore {
-    /// Uses the store in the folder `dir` of `disk`. If records are damaged, their copies are read from the folder
-    /// `snapshots`.
-    pub fn new(disk: RealDisk, dir: &str, snapshots: &str) -> Self {
+    /// Uses the store in the folder `dir` of `disk`.
+    pub fn new(disk: RealDisk, dir: &str) -> Self {
         Self {
             disk,
             dir: dir.to_owned(),
-            snapshots: snapshots.to_owned(),
             generations: OpenGenerations::new(),
             workers: Workers::default(),
             reads: AtomicU64::new(0),
             damaged: Mutex::default(),
             checkpoint: Mutex::default(),
             lost: OnceLock::new(),
-            has_hung: AtomicBool::new(false),
             may_write: AtomicBool::new(true),
         }
     }
@@ -89,11 +80,6 @@ impl SledStore {
     /// Sets whether the files may be changed. A read-only store heals its generations only in memory.
     pub fn set_may_write(&self, may_write: bool) {
         self.may_write.store(may_write, Relaxed);
-    }
-
-    /// Whether the store was lost because a call did not return. Its files may still be intact.
-    pub fn has_hung(&self) -> bool {
-        self.has_hung.load(Relaxed)
     }
 
     /// The store's folder, relative to the disk.
@@ -221,8 +207,6 @@ impl SledStore {
         }
 
         // Either this call hangs, or it was refused because all workers hang.
-        let is_first_failure = self.lost.get().is_none();
-        self.has_hung.fetch_or(is_first_failure, Relaxed);
         Err(CallError::Lost(self.lose(format!("sled took over {} s", timeout.as_secs()))))
     }
 
@@ -247,7 +231,13 @@ impl SledStore {
         let _opening = generation.is_beyond_healing.lock();
         if generation.files().is_none() {
             let sealed = Sealed::open(&self.disk, &self.dir_of(id));
-            let sealed = sealed.map_err(|error| self.fail("open", id, CallError::Failed(error)))?;
+            // A file that is only out of reach, such as for lack of permission, must not pass for a damaged one.
+            let sealed = sealed.map_err(|error| {
+                if is_lost(&error) {
+                    return self.fail("open", id, CallError::Failed(error));
+                }
+                disk::fatal(format!("read {}", self.folder(id).display()))(error)
+            })?;
             generation.set_files(Files::Sealed(Arc::new(sealed)));
         }
         Ok(generation.files().expect("they were set above"))
@@ -424,9 +414,5 @@ impl Store for SledStore {
 
         *self.checkpoint.lock() = Some(Stored { bytes: bytes.to_vec(), is_in_both: true, damaged: None });
         written.map_err(|error| self.lose(error.to_string()))
-    }
-
-    fn salvage(&self, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-        snapshot::salvage(&self.disk, &self.snapshots, revisions)
     }
 }

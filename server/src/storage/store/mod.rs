@@ -14,13 +14,17 @@ pub use sealed::Checked;
 pub(super) use sealed::{Patches, Sealed};
 
 use crate::limits::KEPT_FRAME_BUFFER_BYTES_MAX;
+use mechi_core::limits::SNAPSHOT_CHUNK_BYTES;
 use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::stream::Stream;
 use mechi_core::store::catalog::Catalog;
+use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::reader::Reading;
 use mechi_core::store::{Buffers, Values, Visit};
 use mechi_core::types::Revision;
 use parking_lot::RwLock;
 use std::cell::Cell;
+use std::sync::Arc;
 
 /// The store with its catalog.
 #[derive(Debug)]
@@ -30,6 +34,18 @@ pub struct Database {
     pub catalog: RwLock<Catalog>,
     /// The generations and the checkpoint.
     pub store: SledStore,
+}
+
+impl Database {
+    /// Pins the stored checkpoint: its generations stay until the result is dropped.
+    pub fn pin_checkpoint(&self) -> Option<Arc<Checkpoint>> {
+        self.catalog.read().stored_checkpoint().cloned()
+    }
+
+    /// The snapshot of a pinned `checkpoint`.
+    pub fn stream<'a>(&'a self, checkpoint: &'a Checkpoint) -> Stream<'a, SledStore> {
+        Stream { checkpoint, store: &self.store, chunk_bytes: SNAPSHOT_CHUNK_BYTES, give_way: mechi_bulk::give_way }
+    }
 }
 
 impl Values for Database {

@@ -243,7 +243,7 @@ impl Prepared {
         let manifest = write_chunks(disk, chunks, last, wanted, tombstones, source, |entries| {
             heads.extend(entries.iter().map(|entry| Head::from(entry.clone()).without_value()));
             catalog.append(store, entries)?;
-            Ok(catalog.seal_closed(store)?)
+            Ok(catalog.seal_full(store)?)
         })?;
 
         catalog.checkpoint(store, manifest.meta.clone(), manifest.tally)?.commit(store)?;
@@ -341,7 +341,7 @@ fn load_database(store: &SledStore, manifest: &Manifest) -> Result<(Catalog, Vec
 }
 
 fn store(disk: &RealDisk) -> SledStore {
-    SledStore::new(disk.clone(), &join(STATES, STORE), STATES)
+    SledStore::new(disk.clone(), &join(STATES, STORE))
 }
 
 /// Writes the `tombstones`, and the `wanted` records after revision `last`, as chunks that follow the `earlier` ones.
@@ -355,8 +355,7 @@ fn write_chunks(
     source: impl FnOnce(Revision, Sink<'_>) -> Result<()>,
     mut on_written: impl FnMut(&[Entry]) -> Result<()>,
 ) -> Result<Manifest> {
-    let no_author = 0;
-    let mut builder = Builder::new(disk.clone(), STATES, no_author, wanted.meta.clone(), None);
+    let mut builder = Builder::new(disk.clone(), STATES);
     on_written(&tombstones)?;
     builder.add(tombstones)?;
 
@@ -376,16 +375,14 @@ fn write_chunks(
     })?;
     ensure!(missing.is_empty(), "{} records have changed since they were read", missing.len());
 
-    // The builder writes a manifest that lists only the new chunks. Delete that file, and add the earlier chunks.
-    builder.end()?;
-    let mut manifest = builder.finish()?;
-    disk::remove(disk, &join(STATES, &manifest.name()))?;
-
-    for chunk in earlier {
-        manifest.tally.merge(&chunk.tally);
+    let chunks = [earlier, &builder.into_chunks()?].concat();
+    let mut tally = Tally::default();
+    for chunk in &chunks {
+        tally.merge(&chunk.tally);
     }
-    manifest.chunks.splice(..0, earlier.iter().copied());
-    Ok(manifest)
+
+    let no_author = 0;
+    Ok(Manifest { meta: wanted.meta.clone(), tally, author: no_author, chunks })
 }
 
 /// The tally of these records.

@@ -18,9 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The values of the `kind` label of `mechi_damaged_files_total`, each with the prefix or suffix that identifies the
 /// names of such files.
-pub const FILE_KINDS: [(&str, &str); 10] = [
-    ("chunk", ".chunk"),
-    ("manifest", ".snap"),
+pub const FILE_KINDS: [(&str, &str); 8] = [
     ("segment", ".wal"),
     ("vouched", "vouched"),
     ("identity", "identity"),

@@ -1,10 +1,11 @@
 //! The options of a run, which are drawn from its seed and printed with a failure.
 //!
-//! Sizes and thresholds are tiny, so that a short run rolls segments, takes snapshots and evicts values many times.
+//! Sizes and thresholds are tiny, so that a short run rolls segments, makes checkpoints and evicts values many times.
 
 use super::fault_kind::FaultKind;
 use crate::tested_core::keeper::{MemoryBudget, Policy};
 use crate::tested_core::limits::RAFT_MESSAGE_BYTES_MAX;
+use crate::tested_core::store::catalog::Sizes;
 use crate::tested_core::wal::WalOptions;
 use mechi_harness::rng::Rng;
 use std::fmt;
@@ -56,12 +57,12 @@ pub struct Options {
     pub election_ticks: u64,
     /// Bytes of a log segment.
     pub segment_bytes: u64,
-    /// Bytes of WAL below which no snapshot is due.
+    /// Bytes of WAL after which a checkpoint is due.
     pub snapshot_log_bytes: u64,
     /// Bytes of applied entries that a member keeps in memory to send to followers that lag.
     pub log_window_bytes: usize,
-    /// Whether a member keeps its older snapshot whatever the size of its data.
-    pub keeps_older_snapshot: bool,
+    /// Into about how many chunks a snapshot is cut.
+    pub snapshot_chunks: u64,
     /// Bytes of changes at which a member flushes into its store.
     pub flush_bytes: u64,
     /// Bytes of records that a member may keep in memory.
@@ -157,7 +158,7 @@ impl Options {
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
             snapshot_log_bytes: *rng.pick(&[12 << 10, 12 << 10, 40 << 10, 150 << 10]),
             log_window_bytes: *rng.pick(&LOG_WINDOW_BYTES),
-            keeps_older_snapshot: *rng.pick(&[false, true]),
+            snapshot_chunks: *rng.pick(&[1, 3]),
             flush_bytes: *rng.pick(&FLUSH_BYTES),
             resident_bytes: *store_rng.pick(&RESIDENT_BYTES),
             is_cpu_busy: store_rng.chance(30),
@@ -234,10 +235,8 @@ impl Options {
             value_ages: [Duration::ZERO, election_timeout * 4],
             slice_keys: (1, 64),
             sweep_lag_max: 8,
-            snapshot_log_bytes: self.snapshot_log_bytes,
-            snapshot_older_bytes: if self.keeps_older_snapshot { u64::MAX } else { 0 },
+            checkpoint_log_bytes: self.snapshot_log_bytes,
             idle_after: election_timeout * 2,
-            retry_pause: election_timeout * 2,
             segment_bytes: self.segment_bytes,
             disk_fixed_bytes: spare + 6 * (self.segment_bytes + self.snapshot_log_bytes) + 2 * self.generation_bytes,
             disk_spare_bytes: spare,
@@ -249,6 +248,11 @@ impl Options {
             patience: election_timeout * 2,
             ..Policy::default()
         }
+    }
+
+    /// The database's layout. Its frames are tiny, so that a few records fill one.
+    pub(crate) fn sizes(&self) -> Sizes {
+        Sizes { frame_bytes: 256, generation_bytes: self.generation_bytes }
     }
 
     /// The space to reserve on a small disk for the WAL segment that a member creates when it starts.
@@ -360,8 +364,8 @@ impl fmt::Display for Options {
         )?;
         writeln!(
             f,
-            "  snapshots   every {} bytes of WAL; the older is kept: {}",
-            self.snapshot_log_bytes, self.keeps_older_snapshot
+            "  checkpoints every {} bytes of WAL; chunks of a snapshot: {}",
+            self.snapshot_log_bytes, self.snapshot_chunks
         )?;
         writeln!(
             f,

@@ -1,11 +1,11 @@
-//! Damages stored data: a sector of the WAL or of a snapshot no longer holds what was written and synced.
+//! Damages stored data: a sector of the WAL no longer holds what was written and synced.
 //!
 //! The simulator expects a member to notice the damage, so this module picks only sectors whose damage a correct member
 //! can tell from an interrupted write. It remembers the original content, which the end of the fault restores.
 
-use super::{SNAP_DIR, WAL_DIR};
+use super::WAL_DIR;
 use crate::tested_core::disk::sim::{Fate, SimDisk};
-use crate::tested_core::disk::{Disk, SECTOR_BYTES, join, read};
+use crate::tested_core::disk::{SECTOR_BYTES, join};
 use crate::tested_core::wal::Position;
 use crate::tested_core::wal::inspect::{self, SeenSegment};
 use mechi_harness::rng::Rng;
@@ -49,10 +49,6 @@ impl Damage {
             disk.damage_durable(&self.sector.path, self.sector.bytes.start, &self.original);
         }
     }
-
-    fn is_in_wal(&self) -> bool {
-        self.sector.path.starts_with(WAL_DIR)
-    }
 }
 
 impl fmt::Display for Damage {
@@ -78,13 +74,9 @@ impl Sector {
     fn overwrite(&self, disk: &SimDisk, content: &[u8]) {
         disk.damage(&self.path, self.bytes.start, content);
     }
-
-    fn overlaps(&self, other: &Self) -> bool {
-        self.path == other.path && self.bytes.start == other.bytes.start
-    }
 }
 
-/// Damages a sector that is not among the `existing` damaged ones. Returns `None` if it finds no suitable sector.
+/// Damages a sector, unless there is `existing` damage. Returns `None` if it finds no suitable sector.
 pub(crate) fn inflict(
     disk: &SimDisk,
     kind: DamageKind,
@@ -93,20 +85,18 @@ pub(crate) fn inflict(
 ) -> Option<Damage> {
     // Damage the WAL in only one place. A second damage could destroy the header which proves that the first sector was
     // durable.
-    let is_wal_damaged = existing.values().any(Damage::is_in_wal);
+    if !existing.is_empty() {
+        return None;
+    }
     // Choose from the data that would survive a power cut, since a crash may lose the rest anyway.
     let durable = disk.power_cut(|_| Fate::Lost);
 
     for _ in 0..ATTEMPTS_MAX {
-        let aims_at_wal = !is_wal_damaged && rng.chance(60);
-        let sector = if aims_at_wal { pick_wal_sector(&durable, rng) } else { pick_snapshot_sector(&durable, rng) };
-        let Some(sector) = sector else { continue };
+        let Some(sector) = pick_wal_sector(&durable, rng) else { continue };
         let Some(original) = sector.read(&durable) else { continue };
 
-        // Faults end in any order, so two damages of one sector could not be undone.
-        let is_damaged = existing.values().any(|other| other.sector.overlaps(&sector));
         let has_unsynced_write = sector.read(disk).as_ref() != Some(&original);
-        if is_damaged || has_unsynced_write {
+        if has_unsynced_write {
             continue;
         }
 
@@ -144,15 +134,6 @@ fn pick_wal_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
     Some(Sector { path: join(WAL_DIR, file), bytes: start.offset as usize..end.offset as usize })
 }
 
-fn pick_snapshot_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
-    let names = disk.list(SNAP_DIR).ok()?;
-    let path = join(SNAP_DIR, names.get(rng.below(names.len() as u64) as usize)?);
-
-    let file_bytes = read(disk, &path).ok()?.len();
-    let offset = pick_sector_offset(file_bytes, rng);
-    (offset < file_bytes).then_some(Sector { path, bytes: offset..file_bytes.min(offset + SECTOR_BYTES) })
-}
-
 fn pick_sector_offset(file_bytes: usize, rng: &mut Rng) -> usize {
     rng.below(file_bytes.div_ceil(SECTOR_BYTES) as u64) as usize * SECTOR_BYTES
 }
@@ -185,7 +166,7 @@ fn damaged_content(disk: &SimDisk, kind: DamageKind, sector: &Sector, original: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tested_core::disk::{self, File as _, ensure_dir};
+    use crate::tested_core::disk::{Disk as _, File as _, ensure_dir};
     use crate::tested_core::outcome::Fatal;
     use crate::tested_core::types::entry::Entry;
     use crate::tested_core::wal::record::Record;
@@ -196,7 +177,6 @@ mod tests {
         let disk = SimDisk::new();
         disk.keep_overwritten();
         ensure_dir(&disk, WAL_DIR).unwrap();
-        ensure_dir(&disk, SNAP_DIR).unwrap();
 
         let layout = WalOptions { segment_bytes: 4 << 10, reserve_segments: 1, ..WalOptions::default() };
         let (mut wal, _) = Wal::open(disk.clone(), WAL_DIR, layout, None).unwrap();
@@ -217,7 +197,7 @@ mod tests {
             let disk = disk_with_wal();
             let whole = disk.files();
             let Some(damage) = inflict(&disk, kind, &BTreeMap::new(), &mut Rng::new(seed)) else { continue };
-            assert!(damage.is_in_wal() && disk.files() != whole, "{damage}");
+            assert!(disk.files() != whole, "{damage}");
 
             match Wal::open(disk.fork(), WAL_DIR, layout, None) {
                 // A flipped bit in the padding changes nothing.
@@ -276,29 +256,6 @@ mod tests {
             }
         }
         assert!(refused > 100 && whole > 10, "{refused} were refused, {whole} held everything");
-    }
-
-    #[test]
-    fn all_damage_can_be_undone() {
-        for seed in 0..20 {
-            let disk = disk_with_wal();
-            let mut rng = Rng::new(seed);
-            disk::write_atomic(&disk, &join(SNAP_DIR, "one"), &[3; 700]).unwrap();
-            let whole = disk.files();
-
-            let mut all = BTreeMap::new();
-            for fault in 0..6 {
-                if let Some(damage) = inflict(&disk, DamageKind::Flip, &all, &mut rng) {
-                    all.insert(fault, damage);
-                }
-            }
-            assert!(all.len() > 1, "seed {seed}");
-
-            for damage in all.values() {
-                damage.undo(&disk);
-            }
-            assert_eq!(disk.files(), whole, "seed {seed}: {all:?}");
-        }
     }
 
     #[test]

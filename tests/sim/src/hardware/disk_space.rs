@@ -17,12 +17,20 @@ pub(crate) struct DiskSpace {
     ballast: Cell<u64>,
     /// Bytes of the database at the last [`DiskSpace::recount`].
     database: Cell<u64>,
+    /// Bytes of a database that is received from a peer.
+    received: Cell<u64>,
 }
 
 impl DiskSpace {
     /// An empty disk of this `size`.
     pub(crate) fn new(size: Option<u64>) -> Self {
-        Self { size, capacity_while_shared: Cell::new(None), ballast: Cell::new(0), database: Cell::new(0) }
+        Self {
+            size,
+            capacity_while_shared: Cell::new(None),
+            ballast: Cell::new(0),
+            database: Cell::new(0),
+            received: Cell::new(0),
+        }
     }
 
     /// Whether another program has files on the disk.
@@ -69,6 +77,16 @@ impl DiskSpace {
         self.database.get()
     }
 
+    /// Records the size of the received database; returns whether there was room.
+    pub(crate) fn resize_received(&self, disk: &SimDisk, bytes: u64) -> bool {
+        let fits = self.free_bytes(disk).is_none_or(|free| bytes <= self.received.get() + free);
+        if fits {
+            self.received.set(bytes);
+            self.apply_capacity(disk);
+        }
+        fits
+    }
+
     /// Bytes of the ballast.
     pub(crate) fn ballast_bytes(&self) -> u64 {
         self.ballast.get()
@@ -89,12 +107,12 @@ impl DiskSpace {
     }
 
     fn used_bytes(&self, disk: &SimDisk) -> u64 {
-        disk.used() + self.database_bytes() + self.ballast_bytes()
+        disk.used() + self.database_bytes() + self.received.get() + self.ballast_bytes()
     }
 
     fn apply_capacity(&self, disk: &SimDisk) {
-        disk.set_capacity(
-            self.capacity().map(|capacity| capacity.saturating_sub(self.database_bytes() + self.ballast_bytes())),
-        );
+        disk.set_capacity(self.capacity().map(|capacity| {
+            capacity.saturating_sub(self.database_bytes() + self.received.get() + self.ballast_bytes())
+        }));
     }
 }

@@ -29,8 +29,12 @@ pub(crate) struct Machine {
     pub(crate) space: Rc<DiskSpace>,
     /// The database, if there is one.
     pub(crate) store: Option<Rc<MemStore>>,
+    /// The database that is filled from a peer's snapshot.
+    pub(crate) received: Option<Rc<MemStore>>,
     /// Whether a fault has damaged or replaced the database since the last start.
     pub(crate) is_store_tampered: bool,
+    /// The database as it was before that, until a start goes on without it.
+    pub(crate) untampered_store: Option<Rc<MemStore>>,
     pub(crate) wal_model: WalModel,
     /// Whether unsynced writes may be missing at the next start. That is possible after a power cut or a disk error,
     /// but not after a kill, which leaves the page cache intact.
@@ -53,7 +57,9 @@ impl Machine {
             disk,
             space: Rc::new(DiskSpace::new(disk_bytes)),
             store: None,
+            received: None,
             is_store_tampered: false,
+            untampered_store: None,
             wal_model: WalModel::default(),
             may_lose_unsynced: false,
             damages: BTreeMap::new(),
@@ -81,10 +87,28 @@ impl Machine {
         }
     }
 
+    /// Undoes the damage to the database, as an operator must if no peer can repair the member. Returns whether there
+    /// was any.
+    pub(crate) fn put_store_back(&mut self) -> bool {
+        let Some(store) = self.untampered_store.take() else { return false };
+        self.store = Some(store);
+        self.is_store_tampered = false;
+        true
+    }
+
+    /// Removes the received database.
+    pub(crate) fn remove_received(&mut self) {
+        self.received = None;
+        self.space.resize_received(&self.disk, 0);
+    }
+
     /// Simulates a kill of the process, which damages only the database.
     pub(crate) fn kill(&mut self, loss: StoreLoss, rng: &mut Rng) {
         let Some(store) = self.store.take().map(|store| store.crashed()) else { return };
-        self.is_store_tampered |= loss != StoreLoss::Unsealed;
+        if loss != StoreLoss::Unsealed {
+            self.is_store_tampered = true;
+            self.untampered_store = Some(Rc::new(store.clone()));
+        }
 
         self.store = match loss {
             // For `Foreign`, the caller swaps in another member's database afterwards.

@@ -8,6 +8,3 @@ pub(crate) mod machine;
 
 /// The directory of a member's WAL.
 pub(crate) const WAL_DIR: &str = "wal";
-
-/// The directory of a member's snapshots.
-pub(crate) const SNAP_DIR: &str = "snap";

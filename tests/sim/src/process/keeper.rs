@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | V5 | The keeper does not rest while a peer waits for a snapshot. |
 //! | V6 | The sweep of compacted revisions keeps pace with the writes. |
-//! | V7 | The keeper does not yield the CPU while a snapshot is overdue and writes go on. |
+//! | V7 | The keeper does not yield the CPU while a checkpoint is overdue and writes go on. |
 //! | D7 | The database does not fill the disk. |
 
 use super::Process;
@@ -14,10 +14,11 @@ use crate::tested_core::input::{Input, Room};
 use crate::tested_core::keeper::{Awaited, Keeper, Step};
 use crate::tested_core::outcome::Fatal;
 use crate::tested_core::recovery::repair;
-use crate::tested_core::snapshot::manifest::Manifest;
+use crate::tested_core::store::checkpoint::Checkpoint;
 use crate::tested_core::types::{Index, MonoMillis};
 use crate::violation::{Checked, context};
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How many revisions the key index may gain while flushes and pauses delay a sweep.
@@ -60,7 +61,7 @@ impl Process {
         self.keeper_history.are_faults_over = are_faults_over;
 
         let id = self.id;
-        let was_snapshot_overdue = self.is_snapshot_overdue();
+        let was_checkpoint_overdue = self.is_checkpoint_overdue();
         let has_new_writes = self.keeper_history.applied != self.state.applied_index;
         self.keeper_history.applied = self.state.applied_index;
 
@@ -71,8 +72,10 @@ impl Process {
         let step = self.with_keeper(now, |keeper, host| keeper.step(host, Awaited::default()))?;
         self.keeper_history.revisions = self.state.mvcc.tally().records;
 
-        if was_snapshot_overdue && has_new_writes && step.yields {
-            return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
+        if was_checkpoint_overdue && has_new_writes && step.yields {
+            return Err(format!(
+                "V7: the keeper of {id} yields the CPU with twice the WAL that calls for a checkpoint"
+            ));
         }
         let is_idle = !step.has_more && step.pause.is_none() && !step.is_stuck;
         if is_idle && self.is_peer_waiting_for_snapshot() {
@@ -82,15 +85,15 @@ impl Process {
         Ok(step)
     }
 
-    /// Whether the WAL since the newest snapshot is at least twice the size that should trigger the next snapshot.
-    fn is_snapshot_overdue(&self) -> bool {
-        let newest = self.keeper.snapshot_index();
+    /// Whether the WAL since the checkpoint is at least twice the size that should trigger the next one.
+    fn is_checkpoint_overdue(&self) -> bool {
+        let newest = self.keeper.checkpoint_index();
         let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
         self.wal_stage.recorded_snapshot >= newest && self.wal.bytes_since(newest) >= 2 * trigger_bytes
     }
 
     fn is_peer_waiting_for_snapshot(&self) -> bool {
-        self.keeper_history.needed_by_peer > self.keeper.snapshot_index()
+        self.keeper_history.needed_by_peer > self.keeper.checkpoint_index()
     }
 
     /// V6: during an unfinished sweep, the key index grows by at most [`SWEEP_SLACK`] revisions.
@@ -123,24 +126,19 @@ impl Process {
         self.keeper_history.needed_by_peer = self.state.applied_index;
 
         self.with_keeper(now, |keeper, host| {
-            keeper.want_snapshot(host);
+            keeper.want_checkpoint(host);
             Ok(())
         })
     }
 
-    /// Tells the keeper that a peer's snapshot has not fit on the disk.
-    pub(crate) fn fetch_lacked_room(&mut self) {
-        self.keeper.files_unpinned();
-    }
-
-    /// Finds a snapshot from which another member can be repaired, and returns its index. It must include the entry at
-    /// `barrier`. If there is no such snapshot yet, asks the keeper for one and returns `None`.
-    pub(crate) fn snapshot_for_repair(&mut self, barrier: Index) -> Checked<Option<Index>> {
-        let index = repair::covering(self.keeper.snapshots(), barrier).map(Manifest::index);
-        if index.is_none() {
+    /// Pins a checkpoint from which another member can be repaired. It must include the entry at `barrier`. If there is
+    /// no such checkpoint yet, asks the keeper for one and returns `None`.
+    pub(crate) fn checkpoint_for_repair(&mut self, barrier: Index) -> Checked<Option<Arc<Checkpoint>>> {
+        let checkpoint = self.pin_checkpoint().filter(|checkpoint| repair::covers(checkpoint, barrier));
+        if checkpoint.is_none() {
             self.request_snapshot(MonoMillis(0))?;
         }
-        Ok(index)
+        Ok(checkpoint)
     }
 
     /// Makes the last checkpoint, and returns its index.
@@ -168,17 +166,15 @@ impl Process {
             recorded_snapshot: self.wal_stage.recorded_snapshot,
             log_needed_after: self.core.log_needed_after(),
             dispatched: self.hub.cursor(),
-            is_fetching: self.is_fetching,
             is_full: now.0 < self.keeper_history.full_until_ms,
             is_wal_waiting: self.wal_stage.blocked.is_some(),
             time: Cell::new(self.keeper_history.time.max(Duration::from_millis(now.0))),
             clock_step: self.options.keeper_clock_step(self.keeper_history.are_faults_over),
             room: Cell::default(),
-            failure: RefCell::default(),
         };
         let result = call(&mut self.keeper, &host).map_err(context("keeper"))?;
 
-        let KeeperHost { time, room, failure, .. } = host;
+        let KeeperHost { time, room, .. } = host;
         self.keeper_history.time = time.get();
         if let Some(room) = room.get() {
             self.keeper_history.room = room;
@@ -190,11 +186,11 @@ impl Process {
         if is_full && self.space.database_bytes() > database_bytes_before {
             return Err(format!("D7: the database of {} has filled its disk", self.id));
         }
-        failure.into_inner().map_or(Ok(result), Err)
+        Ok(result)
     }
 
-    pub(crate) fn snapshot_at(&self, index: Index) -> Option<&Manifest> {
-        self.keeper.snapshots().iter().find(|manifest| manifest.index() == index)
+    pub(crate) fn pin_checkpoint(&self) -> Option<Arc<Checkpoint>> {
+        self.catalog.stored_checkpoint().cloned()
     }
 
     /// Describes the member's disk, for whoever reads a failure.
@@ -203,13 +199,13 @@ impl Process {
         let database = self.store.bytes();
         let ballast = self.space.ballast_bytes();
         let live = self.state.mvcc.live_bytes();
-        let snapshot = self.keeper.snapshot_index();
+        let snapshot = self.keeper.checkpoint_index();
         let backlog = self.keeper_backlog().unwrap_or("no backlog");
         let room = self.keeper_history.room;
 
         format!(
             "bytes of files {files}, database {database}, ballast {ballast}, live data {live}; \
-             snapshot at {snapshot}; {backlog}; {room:?}"
+             checkpoint at {snapshot}; {backlog}; {room:?}"
         )
     }
 
@@ -246,9 +242,9 @@ impl Process {
         self.disk.used() + self.store.bytes()
     }
 
-    /// The largest size of the live data in the state or in one of the snapshots.
+    /// The largest size of the live data in the state or in the checkpoint.
     pub(crate) fn live_bytes_max(&self) -> u64 {
-        let in_snapshots = self.keeper.snapshots().iter().map(|manifest| manifest.tally.bytes);
-        in_snapshots.fold(self.state.mvcc.live_bytes(), u64::max)
+        let in_checkpoint = self.catalog.stored_checkpoint().map_or(0, |checkpoint| checkpoint.tally.bytes);
+        in_checkpoint.max(self.state.mvcc.live_bytes())
     }
 }

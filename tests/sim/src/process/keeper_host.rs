@@ -7,13 +7,11 @@ use crate::tested_core::disk::sim::SimDisk;
 use crate::tested_core::input::Room;
 use crate::tested_core::keeper::{Event, FreeSpace, Host};
 use crate::tested_core::mvcc::Mvcc;
-use crate::tested_core::outcome::Fatal;
 use crate::tested_core::store::Store;
 use crate::tested_core::store::catalog::Catalog;
 use crate::tested_core::store::in_memory::MemStore;
 use crate::tested_core::types::Index;
 use crate::tested_core::wal::Wal;
-use crate::violation::DISK_ERROR_PREFIX;
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -33,8 +31,6 @@ pub(super) struct KeeperHost<'a> {
     pub(super) log_needed_after: Index,
     /// The revision up to which the watch hub has sent its events.
     pub(super) dispatched: i64,
-    /// Whether a snapshot is arriving from another member. The keeper must not remove its files.
-    pub(super) is_fetching: bool,
     /// Whether to report the disk as full, as if another program had filled it for a moment.
     pub(super) is_full: bool,
     /// Whether the WAL is waiting for disk space.
@@ -44,8 +40,6 @@ pub(super) struct KeeperHost<'a> {
     pub(super) clock_step: Duration,
     /// The keeper's last report of how much data still fits. The process passes it to the core after the call.
     pub(super) room: Cell<Option<Room>>,
-    /// An error that ends the process after the call.
-    pub(super) failure: RefCell<Option<String>>,
 }
 
 impl Host for KeeperHost<'_> {
@@ -108,31 +102,13 @@ impl Host for KeeperHost<'_> {
 
     fn delete_evidence(&self) {}
 
-    fn may_have_deleted_snapshots(&self) -> bool {
-        false
-    }
-
-    fn is_pinned(&self, _: &str) -> bool {
-        self.is_fetching
-    }
-
-    fn proves_damage(&self, _: &Fatal) -> bool {
-        true
-    }
-
     fn report(&self, event: Event<'_>) {
         match event {
-            Event::SnapshotMade { manifest, trim } => {
-                let record = WalRequest::RecordSnapshot { index: manifest.index(), term: manifest.term() };
-                self.wal_queue.borrow_mut().extend([record, WalRequest::Trim(trim)]);
+            Event::Checkpointed { index, term, .. } => {
+                self.wal_queue.borrow_mut().push(WalRequest::RecordSnapshot { index, term });
             }
             Event::Trim(index) => self.wal_queue.borrow_mut().push(WalRequest::Trim(index)),
             Event::Room(room) => self.room.set(Some(room)),
-            // The real server would keep running. The simulator requires a process to exit after any failed fsync, so
-            // treat the error as fatal.
-            Event::RepairFailed(error) => {
-                *self.failure.borrow_mut() = Some(format!("{DISK_ERROR_PREFIX}repair: {error}"))
-            }
             _ => {}
         }
     }

@@ -69,8 +69,6 @@ pub(crate) struct Process {
     catalog: Catalog,
     keeper: Keeper<SimDisk>,
     keeper_history: keeper::KeeperHistory,
-    /// Whether a snapshot is arriving, whose files the keeper must not remove as garbage.
-    pub(crate) is_fetching: bool,
 }
 
 /// An effect of a step that the world carries out or checks.

@@ -6,40 +6,36 @@
 use super::Process;
 use super::wal::WalStage;
 use crate::config::options::{Options, STORE_SPARE_BYTES};
+use crate::hardware::WAL_DIR;
 use crate::hardware::machine::Machine;
-use crate::hardware::{SNAP_DIR, WAL_DIR};
 use crate::invariants::raft::RaftChecker;
 use crate::tested_core::apply::state::State;
 use crate::tested_core::disk::ensure_dir;
-use crate::tested_core::disk::sim::SimDisk;
+use crate::tested_core::feature_level;
 use crate::tested_core::input::Input;
 use crate::tested_core::keeper::{Files, Keeper};
 use crate::tested_core::member::{Member, MemberConfig};
 use crate::tested_core::outcome::Fatal;
 use crate::tested_core::raft::ReplicaConfig;
-use crate::tested_core::recovery::replay::{Base, open_base, replay, tail};
+use crate::tested_core::recovery::replay::{check_continues, replay, tail};
 use crate::tested_core::recovery::restore;
-use crate::tested_core::snapshot::manifest::Manifest;
+use crate::tested_core::store::Store;
 use crate::tested_core::store::catalog::{Catalog, Sizes};
 use crate::tested_core::store::checkpoint::Checkpoint;
 use crate::tested_core::store::in_memory::MemStore;
-use crate::tested_core::store::usable_checkpoint::{self, Unusable};
 use crate::tested_core::types::entry::LogTail;
-use crate::tested_core::types::{MemberId, MonoMillis, Term};
+use crate::tested_core::types::{Index, MemberId, MonoMillis, Term};
+use crate::tested_core::wal::{Found, Recovered, Wal};
 use crate::tested_core::watch::{Config, Header, WatchHub};
-use crate::tested_core::{feature_level, snapshot};
 use crate::violation::{Checked, context, io_context};
 use std::collections::VecDeque;
 use std::rc::Rc;
-
-/// Frames of the database are tiny, so that a few records fill one.
-const FRAME_BYTES: usize = 256;
 
 /// The result of a start.
 pub(crate) struct Opened {
     pub(crate) process: Process,
     /// Why the database was rebuilt, if it was.
-    pub(crate) rebuilt: Option<Unusable>,
+    pub(crate) rebuilt: Option<String>,
     /// The number of entries that were applied before raft started.
     pub(crate) replayed: u64,
 }
@@ -49,8 +45,11 @@ struct Database {
     store: Rc<MemStore>,
     state: State,
     catalog: Catalog,
-    rebuilt: Option<Unusable>,
+    rebuilt: Option<String>,
 }
+
+/// The WAL after the checkpoint of a database, before it is opened.
+type Continuation = (Found, Recovered);
 
 impl Process {
     /// Opens a member from the files of its machine, as the server does.
@@ -65,39 +64,47 @@ impl Process {
         let disk_errors_at_start = disk.fault_count();
         prepare_disk(machine, &options)?;
 
-        let base = open_base(&disk, WAL_DIR, SNAP_DIR, options.wal_options(), 0).map_err(context("D1: open"))?;
-        check_base(id, &base, machine, raft)?;
-        let snapshot_index = base.snapshot_index();
-        let boot = base.recovered.boot;
+        let (mut database, (found, recovered)) = choose_base(machine, &options)?;
+        let checkpoint = database.catalog.stored_checkpoint().and_then(|checkpoint| checkpoint.last_entry());
+        let (snapshot_index, _) = checkpoint.unwrap_or_default();
 
-        let mut database = open_database(machine, &base, &options)?;
+        if machine.received.as_ref().is_some_and(|received| received.checkpoint().is_ok_and(|found| found.is_none())) {
+            machine.remove_received();
+        }
+
+        // Only once the WAL has recorded its base does that replace the member's database.
+        machine.untampered_store = None;
+        let wal = Wal::open_found(disk.clone(), found).map_err(context("D1: open"))?;
+        let boot = wal.boot();
+        let recovered = Recovered { boot, ..recovered };
+        install(machine, &database);
+        check_wal(id, &recovered, snapshot_index, machine, raft)?;
+
         // Set the initial members. This has no effect unless the state is empty.
         database.state.init_voters((1..=options.members).map(MemberId));
         raft.check_applied(id, now, &database.state)?;
 
-        let (mut snapshots, _) = snapshot::list(&disk, SNAP_DIR).map_err(context("list snapshots"))?;
-        snapshots.retain(|manifest| manifest.index() <= snapshot_index);
-
         let State { applied_index, applied_term, .. } = database.state;
-        let tail = tail(base.recovered, applied_index, applied_term).map_err(context("D1: tail"))?;
+        let tail = tail(recovered, applied_index, applied_term).map_err(context("D1: tail"))?;
         let hard_state = tail.hard_state;
         let tail = LogTail { before: tail.before, entries: tail.entries, hard_state };
         replay_committed(id, &mut database, &tail, raft, now)?;
         raft.check_pending_changes(id, &machine.wal_model.durable, hard_state.commit)?;
 
         let Database { store, state, catalog, rebuilt } = database;
-        let files = Files { disk: disk.clone(), snapshots: SNAP_DIR.into(), store: "store".into(), member: id };
+        let files = Files { disk: disk.clone(), store: "store".into() };
+        let keeper = Keeper::new(files, options.keeper_policy(), &catalog);
         let process = Self {
             id,
             boot,
-            core: start_core(id, boot, &options, &state, tail, base.snapshot.as_ref())?,
+            core: start_core(id, boot, &options, &state, tail, checkpoint.unwrap_or_default())?,
             requests: Default::default(),
             conf_at_last_settle: state.conf.clone(),
             conf_at_previous_settle: state.conf.clone(),
             disk,
             space: machine.space.clone(),
             disk_errors_at_start,
-            wal: base.wal,
+            wal,
             wal_stage: WalStage::new(snapshot_index),
             apply_queue: VecDeque::new(),
             hub: start_hub(id, hard_state.term, state.mvcc.revision()),
@@ -105,9 +112,8 @@ impl Process {
             state,
             store,
             catalog,
-            keeper: Keeper::new(files, options.keeper_policy(), snapshots),
+            keeper,
             keeper_history: Default::default(),
-            is_fetching: false,
             options,
         };
         Ok(Opened { process, rebuilt, replayed: hard_state.commit.saturating_sub(applied_index) })
@@ -117,10 +123,7 @@ impl Process {
 /// Creates the directories, and releases the ballast if the start needs its space.
 fn prepare_disk(machine: &Machine, options: &Options) -> Checked {
     let Machine { disk, space, store, .. } = machine;
-    for path in [WAL_DIR, SNAP_DIR] {
-        ensure_dir(disk, path).map_err(io_context("create a directory"))?;
-    }
-
+    ensure_dir(disk, WAL_DIR).map_err(io_context("create a directory"))?;
     space.recount(disk, store.as_deref());
     if space.free_bytes(disk).is_some_and(|free| free < options.segment_bytes + STORE_SPARE_BYTES) {
         space.resize_ballast(disk, 0);
@@ -128,67 +131,70 @@ fn prepare_disk(machine: &Machine, options: &Options) -> Checked {
     Ok(())
 }
 
-/// Checks the snapshots and the WAL that recovery has found.
-fn check_base(id: u64, base: &Base<SimDisk>, machine: &mut Machine, raft: &mut RaftChecker) -> Checked {
-    if machine.damages.is_empty()
-        && let Some(damaged) = base.damaged.first()
-    {
-        return Err(format!("D2: a snapshot is damaged: {damaged}"));
-    }
-    let Some(snapshot_terms) = raft.terms_up_to(base.snapshot_index()) else {
-        return Err(format!("A2: a snapshot at {}, where nothing is committed", base.snapshot_index()));
+/// Checks the WAL that recovery has found after the entry at `base`.
+fn check_wal(id: u64, wal: &Recovered, base: Index, machine: &mut Machine, raft: &mut RaftChecker) -> Checked {
+    let Some(snapshot_terms) = raft.terms_up_to(base) else {
+        return Err(format!("A2: a checkpoint at {base}, where nothing is committed"));
     };
-
-    machine.wal_model.check_recovered(&base.recovered, &snapshot_terms, machine.may_lose_unsynced)?;
-    for entry in &base.recovered.entries {
-        raft.check_append(id, entry)?;
-    }
-    Ok(())
+    machine.wal_model.check_recovered(wal, &snapshot_terms, machine.may_lose_unsynced)?;
+    wal.entries.iter().try_for_each(|entry| raft.check_append(id, entry))
 }
 
-/// Opens the machine's database, or replaces it if it cannot be used.
-fn open_database(machine: &mut Machine, base: &Base<SimDisk>, options: &Options) -> Checked<Database> {
-    let sizes = Sizes { frame_bytes: FRAME_BYTES, generation_bytes: options.generation_bytes };
-    let is_tampered = std::mem::take(&mut machine.is_store_tampered);
-    let database = match reuse_database(machine.store.take(), base, sizes) {
-        Ok(database) => database,
-        Err(Unusable::Damaged(why)) if !is_tampered => return Err(format!("D2: the database is damaged: {why}")),
-        Err(reason) => rebuild_database(&machine.disk, base, sizes, reason).map_err(context("D1: rebuild"))?,
+/// Takes the first of these that is whole, and that the WAL continues: a received database that is newer than the
+/// member's own, the member's own, and the empty state. It changes nothing.
+fn choose_base(machine: &Machine, options: &Options) -> Checked<(Database, Continuation)> {
+    let find_wal = |database: &Database| {
+        let last_entry = database.catalog.stored_checkpoint().and_then(|checkpoint| checkpoint.last_entry());
+        Wal::find(&machine.disk, WAL_DIR, options.wal_options(), last_entry)
+    };
+    let read =
+        |store: &Option<Rc<MemStore>>| store.as_ref().map_or(Ok(None), |store| read_database(store, options.sizes()));
+
+    let own = read(&machine.store);
+    let own_index = own.as_ref().ok().and_then(Option::as_ref).map_or(0, |own| own.state.applied_index);
+    let received = read(&machine.received).map_err(|error| format!("D2: a received database is damaged: {error}"))?;
+    if let Some(received) = received.filter(|received| received.state.applied_index >= own_index) {
+        let wal = find_wal(&received).map_err(context("D1: open"))?;
+        return Ok((received, wal));
+    }
+
+    let rebuilt = match own {
+        Ok(Some(own)) => match find_wal(&own) {
+            Ok(wal) => {
+                check_continues(&wal.1, own_index).map_err(context("D1: open"))?;
+                return Ok((own, wal));
+            }
+            Err(error) => Some(error.to_string()),
+        },
+        Ok(None) => machine.is_store_tampered.then(|| "it has no checkpoint".to_owned()),
+        Err(error) if machine.is_store_tampered => Some(error.to_string()),
+        Err(error) => return Err(format!("D2: the database is damaged: {error}")),
     };
 
+    let empty =
+        Database { store: Rc::default(), state: State::empty(), catalog: Catalog::new(options.sizes()), rebuilt };
+    let wal = find_wal(&empty).map_err(context("D1: open"))?;
+    Ok((empty, wal))
+}
+
+/// Restores the state of a copy of `store`; `None` if that has no checkpoint.
+fn read_database(store: &MemStore, sizes: Sizes) -> Result<Option<Database>, Fatal> {
+    let store = Rc::new(store.clone());
+    let Some(checkpoint) = Checkpoint::load(&*store)? else { return Ok(None) };
+    let (state, catalog) = restore::restore(&*store, checkpoint, sizes)?;
+
+    // The server finds a damaged value only when it reads it, and then restarts and reads all. Checking all frames now
+    // gives the same result without the restart.
+    catalog.generations().try_for_each(|generation| generation.check_all(&*store))?;
+    Ok(Some(Database { store, state, catalog, rebuilt: None }))
+}
+
+/// Makes the chosen `database` the machine's only one.
+fn install(machine: &mut Machine, database: &Database) {
     machine.store = Some(database.store.clone());
+    machine.is_store_tampered = false;
+    machine.remove_received();
     machine.space.recount(&machine.disk, Some(&database.store));
-    Ok(database)
-}
-
-fn reuse_database(store: Option<Rc<MemStore>>, base: &Base<SimDisk>, sizes: Sizes) -> Result<Database, Unusable> {
-    let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
-
-    let store = store.ok_or(Unusable::Absent)?;
-    let checkpoint = Checkpoint::load(&*store).map_err(damaged)?.ok_or(Unusable::Empty)?;
-    usable_checkpoint::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
-    let (state, catalog) = restore::restore(&*store, checkpoint, sizes).map_err(damaged)?;
-
-    // The server finds a damaged value only when it reads it, and then restarts without the database. Checking all
-    // frames now gives the same result without the restart.
-    for generation in catalog.generations() {
-        for checked in (0..).map_while(|frame| generation.check(&*store, frame).expect("the store works")) {
-            checked.map_err(damaged)?;
-        }
-    }
-    Ok(Database { store, state, catalog, rebuilt: None })
-}
-
-/// Builds a new database from the newest snapshot, or an empty one.
-fn rebuild_database(disk: &SimDisk, base: &Base<SimDisk>, sizes: Sizes, reason: Unusable) -> Result<Database, Fatal> {
-    base.check_no_gap()?;
-
-    let store = Rc::new(MemStore::default());
-    let (state, catalog) = match &base.snapshot {
-        Some(manifest) => restore::rebuild(&*store, disk, SNAP_DIR, manifest, sizes)?,
-        None => (State::empty(), Catalog::new(sizes)),
-    };
-    Ok(Database { store, state, catalog, rebuilt: Some(reason) })
 }
 
 /// Applies the committed entries that the database lacks. R9: it applies no others.
@@ -215,7 +221,7 @@ fn start_core(
     options: &Options,
     state: &State,
     tail: LogTail,
-    snapshot: Option<&Manifest>,
+    snapshot: (Index, Term),
 ) -> Checked<Member> {
     let replica = ReplicaConfig {
         member: MemberId(id),
@@ -236,7 +242,7 @@ fn start_core(
         replica,
         tail,
         applied: state.applied_index,
-        snapshot: snapshot.map_or((0, 0), |manifest| (manifest.index(), manifest.term())),
+        snapshot,
         leases: state.leases.to_meta(),
         lease_checkpoint_ms: options.lease_checkpoint_ms,
         feature_level: state.feature_level,

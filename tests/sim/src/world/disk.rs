@@ -100,6 +100,10 @@ impl World {
     /// Returns the error as a violation if no fault explains it.
     pub(super) fn attribute_to_faults(&mut self, member: u64, error: &str) -> Checked {
         let machine = &mut self.node_mut(member).machine;
+        if error.starts_with(CORRUPTION_PREFIX) && machine.untampered_store.is_some() {
+            return Ok(());
+        }
+
         let causes: Vec<u64> = if error.starts_with(CORRUPTION_PREFIX) {
             machine.damages.keys().copied().collect()
         } else if error.starts_with(DISK_ERROR_PREFIX) && error.contains(INJECTED) {

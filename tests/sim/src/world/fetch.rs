@@ -1,32 +1,31 @@
-//! Copies a snapshot from another member, one file in each step.
+//! Streams the snapshot of another member's pinned checkpoint into a new database, one chunk in each step.
 //!
-//! Each chunk is verified and made durable. The manifest comes last, so a crash never leaves a manifest without its
-//! chunks.
+//! That database gets its checkpoint last, so a crash never leaves one that looks complete and is not.
 
 use super::event::Event;
-use crate::config::options::STORE_SPARE_BYTES;
-use crate::hardware::SNAP_DIR;
+use crate::config::options::{Options, STORE_SPARE_BYTES};
 use crate::hardware::machine::Machine;
-use crate::process::Process;
-use crate::tested_core::disk::sim::SimDisk;
-use crate::tested_core::disk::{self, Disk};
 use crate::tested_core::keeper::FetchSpace;
-use crate::tested_core::snapshot::chunk::Chunk;
-use crate::tested_core::snapshot::manifest::Manifest;
-use crate::tested_core::snapshot::{self, chunk};
-use crate::tested_core::types::Index;
-use std::io;
+use crate::tested_core::recovery::restore::Filling;
+use crate::tested_core::snapshot::chunk;
+use crate::tested_core::snapshot::stream::Stream;
+use crate::tested_core::store::checkpoint::Checkpoint;
+use crate::tested_core::store::in_memory::MemStore;
+use crate::tested_core::types::Revision;
+use crate::violation::Checked;
+use std::rc::Rc;
+use std::sync::Arc;
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Fetch {
     pub(super) source: Source,
-    /// The index of the snapshot.
-    pub(super) index: Index,
-    /// `None` before the first step.
-    pub(super) manifest: Option<Manifest>,
+    pub(super) checkpoint: Arc<Checkpoint>,
     /// Whether the receiver must keep room for a later snapshot.
-    pub(super) keeps_reserves: bool,
-    pub(super) fetched_chunks: usize,
+    keeps_reserves: bool,
+    /// `None` before the first step.
+    filling: Option<(Filling, FetchSpace)>,
+    /// The revision from which the next chunk goes on.
+    next: Revision,
 }
 
 /// The process that serves a snapshot.
@@ -52,62 +51,64 @@ pub(super) enum Progress {
 }
 
 impl Fetch {
-    pub(super) fn new(source: Source, index: Index) -> Self {
-        Self { source, index, manifest: None, keeps_reserves: false, fetched_chunks: 0 }
+    pub(super) fn new(source: Source, checkpoint: Arc<Checkpoint>, keeps_reserves: bool) -> Self {
+        Self { source, checkpoint, keeps_reserves, filling: None, next: Revision::default() }
     }
 
-    /// Makes room for the next step. Returns whether there is enough for the rest of the snapshot, its database, and
-    /// the WAL segment of the next start.
-    pub(super) fn make_room(&self, source: &Process, receiver: &Machine) -> bool {
-        let Machine { disk, space, .. } = receiver;
-        let Some(manifest) = self.manifest.as_ref().or(source.snapshot_at(self.index)) else { return true };
-        let Some(free_bytes) = space.free_bytes(disk) else { return true };
-
-        let is_missing = |chunk: &&Chunk| disk.open(&disk::join(SNAP_DIR, &chunk.name())).is_err();
-        let missing: Vec<Chunk> = manifest.chunks[self.fetched_chunks..].iter().filter(is_missing).copied().collect();
-        let reserve_bytes = STORE_SPARE_BYTES + source.options.first_segment_reserve();
-        let is_first_step = self.manifest.is_none();
-        let measure = if self.keeps_reserves && is_first_step { FetchSpace::keeping_reserves } else { FetchSpace::new };
-        let need = measure(manifest.bytes(), &missing, space.database_bytes(), reserve_bytes);
-
-        let Some(release_bytes) = need.ballast_to_release(free_bytes, space.ballast_bytes()) else { return false };
-        space.resize_ballast(disk, space.ballast_bytes() - release_bytes)
-    }
-
-    /// Copies the next file to `target`. The fetch fails if the source has no intact copy.
+    /// Copies the next chunk from the source's `store` to the `receiver`. The fetch fails if that has no room.
     ///
     /// # Errors
     ///
-    /// Fails if a write to `target` has failed.
-    pub(super) fn copy_next_file(&mut self, source: &Process, target: &SimDisk) -> io::Result<Progress> {
-        if self.manifest.is_none() {
-            self.manifest = source.snapshot_at(self.index).cloned();
+    /// D8: a pinned checkpoint has all its records, whatever the source has merged or removed since.
+    pub(super) fn step(&mut self, store: &MemStore, receiver: &mut Machine, options: &Options) -> Checked<Progress> {
+        let Some((mut filling, mut need)) = self.filling.take() else { return Ok(self.begin(receiver, options)) };
+        let Checkpoint { meta, tally, .. } = &*self.checkpoint;
+        let lost = |error| format!("D8: the snapshot at {} is not whole: {error}", meta.applied_index);
+        let received = receiver.received.clone().expect("the first step has made it");
+
+        let chunk_bytes = (tally.bytes / options.snapshot_chunks + 1) as usize;
+        let stream = Stream { checkpoint: &self.checkpoint, store, chunk_bytes, give_way: || {} };
+        let progress = match stream.chunk(self.next).map_err(lost)? {
+            Some((chunk, file)) => {
+                need.advance(&chunk);
+                if !make_room(need, receiver) {
+                    return Ok(Progress::Failed);
+                }
+                filling.add(&*received, &chunk::decode(&chunk, &file, "chunk").map_err(lost)?).map_err(lost)?;
+                self.next = chunk.end();
+                self.filling = Some((filling, need));
+                Progress::Ongoing
+            }
+            None => {
+                filling.commit(&*received, meta.clone(), Some(*tally)).map_err(lost)?;
+                Progress::Complete
+            }
+        };
+
+        let has_fit = receiver.space.resize_received(&receiver.disk, received.bytes());
+        Ok(if has_fit { progress } else { Progress::Failed })
+    }
+
+    /// Begins the new database, if there is room for all of it, and for the WAL segment of the next start.
+    fn begin(&mut self, receiver: &mut Machine, options: &Options) -> Progress {
+        receiver.remove_received();
+        let reserve_bytes = STORE_SPARE_BYTES + options.first_segment_reserve();
+        let need = FetchSpace::new(self.checkpoint.stored_live_bytes(), self.checkpoint.tally.bytes, reserve_bytes);
+        let first_need =
+            if self.keeps_reserves { need.keeping_reserves(receiver.space.database_bytes()) } else { need };
+        if !make_room(first_need, receiver) {
+            return Progress::Failed;
         }
-        let Some(manifest) = &self.manifest else { return Ok(Progress::Failed) };
-        let Some(chunk) = manifest.chunks.get(self.fetched_chunks) else { return write_manifest(manifest, target) };
 
-        let path = disk::join(SNAP_DIR, &chunk.name());
-        let read_intact =
-            |from: &SimDisk| disk::read(from, &path).ok().filter(|bytes| chunk::check(chunk, bytes, &path).is_ok());
-
-        // Snapshots share chunks, so the target may already have this one.
-        if read_intact(target).is_none() {
-            let Some(bytes) = read_intact(&source.disk) else { return Ok(Progress::Failed) };
-            disk::write_atomic(target, &path, &bytes)?;
-        }
-
-        self.fetched_chunks += 1;
-        Ok(Progress::Ongoing)
+        receiver.received = Some(Rc::default());
+        self.filling = Some((Filling::new(options.sizes()), need));
+        Progress::Ongoing
     }
 }
 
-fn write_manifest(manifest: &Manifest, target: &SimDisk) -> io::Result<Progress> {
-    // Verify all chunks again. During the fetch, the receiver's keeper may have deleted one of its own snapshots,
-    // including a chunk that this snapshot shares.
-    if snapshot::verify(target, SNAP_DIR, manifest).is_err() {
-        return Ok(Progress::Failed);
-    }
-
-    disk::write_atomic(target, &disk::join(SNAP_DIR, &manifest.name()), &manifest.encode())?;
-    Ok(Progress::Complete)
+/// Releases the ballast that the next step needs. Returns whether all remaining steps fit.
+fn make_room(need: FetchSpace, Machine { disk, space, .. }: &Machine) -> bool {
+    let Some(free_bytes) = space.free_bytes(disk) else { return true };
+    let Some(release_bytes) = need.ballast_to_release(free_bytes, space.ballast_bytes()) else { return false };
+    space.resize_ballast(disk, space.ballast_bytes() - release_bytes)
 }

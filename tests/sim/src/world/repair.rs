@@ -8,12 +8,11 @@ use super::World;
 use super::event::Event;
 use super::fetch::{Fetch, Progress, Source};
 use crate::clients::operation::{ClientRequest, OPERATOR_CLIENT, Outcome};
+use crate::hardware::WAL_DIR;
 use crate::hardware::machine::Machine;
-use crate::hardware::{SNAP_DIR, WAL_DIR};
 use crate::recording::event_log::Note;
-use crate::tested_core::disk::ensure_dir;
 use crate::tested_core::recovery::repair::begin_wal;
-use crate::violation::{Checked, io_context};
+use crate::violation::Checked;
 use bytes::Bytes;
 use mechi_proto::etcdserverpb::DeleteRangeRequest;
 use mechi_proto::mechipb::command::Request;
@@ -36,6 +35,9 @@ impl World {
     pub(super) fn begin_repair(&mut self, member: u64) -> Checked {
         let members = self.options.members;
         if members == 1 {
+            if self.node_mut(member).machine.put_store_back() {
+                self.schedule_start_after_failure(member);
+            }
             return Ok(());
         }
 
@@ -48,7 +50,6 @@ impl World {
         let barrier_op = self.issue(OPERATOR_CLIENT, donor, ClientRequest::Write(Request::DeleteRange(barrier)));
 
         let replacement = Machine::new(self.options.disk_bytes(member));
-        ensure_dir(&replacement.disk, SNAP_DIR).map_err(io_context("create a directory"))?;
 
         let donor = Source { member: donor, life: self.nodes[&donor].life };
         let snapshot_deadline = self.now + 2 * self.client_timeout();
@@ -67,12 +68,15 @@ impl World {
                 self.schedule(delay, Event::Repair { member });
             }
             Progress::Complete => self.finish_repair(member, repair)?,
-            Progress::Failed => self.schedule_start_after_failure(member),
+            Progress::Failed => {
+                self.node_mut(member).machine.put_store_back();
+                self.schedule_start_after_failure(member);
+            }
         }
         Ok(())
     }
 
-    /// Waits for the barrier, then for the donor's snapshot, and then fetches one file in each call.
+    /// Waits for the barrier, then for the donor's snapshot, and then fetches one chunk in each call.
     fn advance_repair(&mut self, member: u64, repair: &mut Repair) -> Checked<Progress> {
         if !self.can_fetch_from(member, repair.donor) {
             return Ok(Progress::Failed);
@@ -86,25 +90,27 @@ impl World {
 
         let donor = self.node_mut(repair.donor.member).expect_process_mut();
         let Some(fetch) = &mut repair.fetch else {
-            repair.fetch = donor.snapshot_for_repair(barrier)?.map(|index| Fetch::new(repair.donor, index));
+            repair.fetch =
+                donor.checkpoint_for_repair(barrier)?.map(|checkpoint| Fetch::new(repair.donor, checkpoint, false));
             return Ok(if self.now < repair.snapshot_deadline { Progress::Ongoing } else { Progress::Failed });
         };
 
-        fetch.copy_next_file(donor, &repair.replacement.disk).map_err(io_context("fetch a snapshot"))
+        let store = donor.store.clone();
+        fetch.step(&store, &mut repair.replacement, &self.options)
     }
 
     /// Begins a WAL after the fetched snapshot, and starts the member on its new machine.
     fn finish_repair(&mut self, member: u64, repair: Repair) -> Checked {
-        let snapshot = repair.fetch.and_then(|fetch| fetch.manifest).expect("a complete fetch has its manifest");
-        let index = snapshot.index();
+        let checkpoint = repair.fetch.expect("a repair ends with its fetch").checkpoint;
+        let (index, term) = (checkpoint.index(), checkpoint.meta.applied_term);
         self.log
             .note(self.now, Note::Repaired, &[member, index], || format!("{member} is repaired with snapshot {index}"));
 
         let mut machine = repair.replacement;
-        begin_wal(&machine.disk, WAL_DIR, self.options.wal_options(), &snapshot)
+        begin_wal(&machine.disk, WAL_DIR, self.options.wal_options(), (index, term))
             .map_err(|error| format!("begin the WAL: {error}"))?;
         machine.wal_model.on_repair(&self.raft.terms_up_to(index).expect("a snapshot holds only committed entries"));
-        self.raft.forget_votes(member, snapshot.term());
+        self.raft.forget_votes(member, term);
 
         self.counters.repairs += 1;
         self.node_mut(member).machine = machine;

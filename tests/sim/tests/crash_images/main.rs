@@ -69,23 +69,15 @@ fn every_power_cut_leaves_a_member_that_holds_what_was_acknowledged() {
     }
     if size::has_usual_seeds() {
         assert_eq!(
-            member::check_program(&member::Program::snapshots(1, 4), &mut coverage),
+            member::check_program(&member::Program::checkpoints(1, 4), &mut coverage),
             Ok(()),
-            "four snapshots in a row"
+            "four checkpoints in a row"
         );
     }
 
     println!("whole member, {coverage}");
-    let activities = ["first start", "append", "snapshot", "garbage", "trim", "close", "reopen", "during recovery"];
+    let activities = ["first start", "append", "checkpoint", "trim", "close", "reopen", "during recovery"];
     assert_enough_images(&coverage, DISTINCT_MEMBER_IMAGES_MIN * seeds.count() as u64, &activities);
-}
-
-#[test]
-fn with_a_damaged_snapshot_recovery_uses_the_previous_one_and_the_log() {
-    for seed in 0..8 {
-        member::check_damaged_snapshot(&member::Program::snapshots(seed, 3))
-            .unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-    }
 }
 
 #[test]

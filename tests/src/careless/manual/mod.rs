@@ -92,7 +92,7 @@ pub static SCRIPTS: &[Script] = &[
     script("quota rules", 1..=5, service::limit_prefix, &["quotas.md", "quotas.md#kubernetes"]),
     script("NOSPACE", 1..=5, service::exceed_quota, &["space.md#nospace"]),
     Script {
-        announced: &["the sled database hangs, or has met a full disk"],
+        announced: &["the sled database has failed"],
         ..script(FULL_DISK, 3..=5, service::fill_disk, &["space.md#full-disk", "restart.md"])
     },
     script("renew", 1..=5, service::renew, &["certificates.md#renew"]),
@@ -145,6 +145,8 @@ mod tests {
         let run = SCRIPTS.iter().flat_map(|script| script.sections).chain(&SET_UP).chain(&NOT_RUN);
         let mut sections = page::procedures().unwrap();
         run.for_each(|section| drop(sections.remove(*section)));
+        // `upgrade_release` runs it.
+        sections.remove("upgrade.md#downgrade");
         assert!(sections.is_empty(), "no script runs {sections:#?}");
         assert!(page::text("migration.md").unwrap().contains("were followed once, and no test repeats them"));
     }

@@ -39,6 +39,10 @@ impl Operator {
         for n in self.shuffled(self.machines()) {
             self.site.machines[n].program = program.to_owned();
             self.run_some("upgrade.md", ..2, n, &[])?;
+            if program != self.site.program {
+                self.site.stop(n)?;
+                self.run("upgrade.md#downgrade", n, &[])?;
+            }
             self.run("restart.md", n, &[("curl", "curl -sf")])?;
             self.judge.check_quorum(&self.site)?;
         }

@@ -41,7 +41,7 @@ async fn a_downgrade_is_ready_only_after_a_new_full_copy_and_leaves_no_gap() {
 
     // No target is valid for this version, so the last release enables the downgrade.
     server.flags.retain(|flag| flag != "--backup-unencrypted");
-    server.swap(&released);
+    mechi_tests::released::go_back(&mut server, &released);
     server.wait_ready().expect("the last release serves");
     server.mechictl("downgrade enable 6").ok();
     server.swap(&oracle::mechi());

@@ -1,10 +1,13 @@
 //! An etcd to import from, an import to look at, and the requests that several tests send.
 
 use super::*;
+use mechi_core::store::checkpoint::Checkpoint;
 use mechi_harness::command::Ran;
 use mechi_harness::process::{http_get, start_all};
 use mechi_proto::mechipb::{Predecessor, StateMeta};
 use mechi_server::storage::disk::RealDisk;
+use mechi_server::storage::recovery::folder::STORE_DIR;
+use mechi_server::storage::store::SledStore;
 use std::collections::BTreeMap;
 
 /// Describes a member of etcd 3.7.5.
@@ -120,8 +123,8 @@ impl Import {
     #[track_caller]
     pub(super) fn state(&self) -> StateMeta {
         self.assert_done("imported");
-        let listed = mechi_core::snapshot::list(&RealDisk::new(self.server.data_dir()), "member/snap");
-        listed.expect("snapshots").0.pop().expect("a snapshot").meta
+        let store = SledStore::new(RealDisk::new(self.server.data_dir()), STORE_DIR);
+        Checkpoint::load(&store).expect("reads").expect("a checkpoint").meta
     }
 
     /// The one cluster that the new one has replaced.

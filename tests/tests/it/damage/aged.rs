@@ -1,13 +1,12 @@
 //! Ages the data directory of a single member, and keeps a model of all that it has acknowledged.
 //!
 //! A real member founds the directory. The rest is written through the server's own storage code, with small segments
-//! and without threads or clocks, so that a seed decides when it flushes, sweeps, merges, takes snapshots and restarts.
+//! and without threads or clocks, so that a seed decides when it flushes, sweeps, merges, trims and restarts.
 
 use super::file_contents;
 use bytes::Bytes;
 use mechi_core::apply::{AnswerTo, apply};
 use mechi_core::flush::flush_all;
-use mechi_core::snapshot::{self, build};
 use mechi_core::store::Store;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::types::entry::{Entry, EntryKind, HardState};
@@ -18,7 +17,7 @@ use mechi_harness::wait;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Batch, Command, command::Request};
 use mechi_proto::mvccpb::KeyValue;
-use mechi_server::storage::recovery::{self, Opened, SNAP_DIR, Settings, folder};
+use mechi_server::storage::recovery::{self, Opened, Settings, folder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -92,10 +91,12 @@ pub(super) struct Aged {
     pub(super) model: Model,
     /// Copies of its files from earlier moments, at least one.
     pub(super) moments: Vec<Moment>,
-    /// The revision that each checkpoint, manifest and generation has seen, by the file's path.
+    /// The revision that each checkpoint and generation has seen, by the file's path.
     pub(super) witnesses: BTreeMap<PathBuf, i64>,
     /// Whether the member was ever stopped cleanly.
     pub(super) was_closed: bool,
+    /// Whether the WAL has ever let go of entries.
+    pub(super) was_trimmed: bool,
 }
 
 /// Ages the directory of a stopped member.
@@ -121,7 +122,7 @@ pub(super) fn age(data_dir: &Path, rng: &mut Rng) -> Aged {
 
     let steps = 40 + rng.below(160);
     let copied_at = [rng.below(steps), steps - 1 - rng.below(steps / 3)];
-    let takes_snapshots = rng.chance(70);
+    let trims = rng.chance(70);
     let rarity = *rng.pick(&[200, 200, 1_000]);
     for step in 0..steps {
         if copied_at.contains(&step) {
@@ -134,7 +135,10 @@ pub(super) fn age(data_dir: &Path, rng: &mut Rng) -> Aged {
             16..24 => member.sweep(20),
             24..26 => drop(member.checkpoint()),
             26 => member.merge(),
-            27..30 if takes_snapshots => member.take_snapshot(),
+            27..30 if trims => {
+                member.trim();
+                aged.was_trimmed = true;
+            }
             30 => {
                 aged.was_closed |= member.end(rng.chance(50), &mut BTreeMap::new());
                 member = Member::open(&settings);
@@ -296,20 +300,11 @@ impl Member {
         self.checkpoint();
     }
 
-    /// Takes a snapshot, and keeps the one before it with its WAL.
-    fn take_snapshot(&mut self) {
-        let checkpoint = self.checkpoint();
-        let Opened { disk, database, snapshots, .. } = &mut self.opened;
-        let made =
-            build::build(&*disk, SNAP_DIR, self.id, &database.store, checkpoint, snapshots.last()).expect("builds");
-        let record = Record::Snapshot { index: made.index(), term: made.term() };
-        snapshots.push(made);
-        snapshots.drain(..snapshots.len().saturating_sub(2));
-        snapshot::collect_garbage(&*disk, SNAP_DIR, &Vec::from_iter(&*snapshots)).expect("removes");
-
-        let oldest = snapshots[0].index();
-        self.log(&[record]);
-        self.opened.wal.trim(oldest).expect("trims");
+    /// Makes a checkpoint, and trims the WAL to it.
+    fn trim(&mut self) {
+        let (index, term) = self.checkpoint().last_entry().expect("an entry is applied");
+        self.log(&[Record::Snapshot { index, term }]);
+        self.opened.wal.trim(index).expect("trims");
     }
 
     /// Stops cleanly or as by a kill, and notes what the files have seen; returns `is_clean`.
@@ -320,16 +315,13 @@ impl Member {
             self.opened.wal.close_clean(applied).expect("closes");
         }
 
-        let Opened { database, snapshots, .. } = &self.opened;
+        let Opened { database, .. } = &self.opened;
         let store = Path::new(folder::STORE_DIR);
         if let Some(checkpoint) = Checkpoint::load(&database.store).expect("reads") {
             witnesses.insert(store.join("checkpoint"), checkpoint.meta.revision);
         }
         for generation in database.catalog.read().generations() {
             witnesses.insert(store.join(format!("{:08}/db", generation.id())), generation.last().main);
-        }
-        for manifest in snapshots {
-            witnesses.insert(Path::new(SNAP_DIR).join(manifest.name()), manifest.meta.revision);
         }
 
         database.store.close().expect("closes");

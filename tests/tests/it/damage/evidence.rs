@@ -52,7 +52,7 @@ async fn compacted_records_do_not_stand_in_for_lost_ones_in_an_export() {
     client.kv.compact(pb::CompactionRequest { revision: 1_303, physical: true }).await.expect("compacts");
     server.must_stop();
 
-    let generation = named(&server.data_dir().join("member/store-v3"), "")[0].join("db");
+    let generation = named(&server.data_dir().join("member/store-v5"), "")[0].join("db");
     let length = fs::metadata(&generation).expect("is there").len();
     fs::File::options().write(true).open(generation).expect("opens").set_len(length / 2).expect("cuts");
     let segment = named(&wal_dir(&server), ".wal").pop().expect("a segment");
@@ -76,8 +76,6 @@ async fn a_start_on_a_full_disk_takes_a_whole_wal_and_refuses_one_that_ends_befo
         put_flushed(&server, "late", b"value".to_vec()).await;
         server.must_kill();
 
-        // The rehearsal must rebuild the database, and so has to write.
-        fs::remove_file(disk.path().join("member/store-v3/checkpoint")).expect("removes");
         if is_wal_old {
             files::copy(&old_wal, &wal);
         }
@@ -109,7 +107,7 @@ async fn a_wal_that_ends_before_the_flushed_records_of_a_killed_member_is_refuse
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_members_own_snapshot_that_is_ahead_of_its_wal_does_not_pass_for_a_peers() {
+async fn a_members_own_checkpoint_that_is_ahead_of_its_wal_does_not_pass_for_a_peers() {
     let server = Server::mechi(&[SMALL_LOG]).started();
     server.must_stop();
     files::copy(&wal_dir(&server), &server.home.join("old-wal"));
@@ -117,9 +115,8 @@ async fn a_members_own_snapshot_that_is_ahead_of_its_wal_does_not_pass_for_a_pee
     snapshot(&server).await;
     server.must_kill();
     files::copy(&server.home.join("old-wal"), &wal_dir(&server));
-    fs::remove_dir_all(server.data_dir().join("member/store-v3")).expect("removes");
 
-    assert_refused(&server, ".snap has entry");
+    assert_refused(&server, "but the database has entry");
     export(&server, &[]).0.fails_with("missing: whatever the WAL had after entry");
 }
 
@@ -129,8 +126,8 @@ async fn a_value_that_holds_frames_of_a_database_is_no_evidence() {
     for n in 0..20 {
         put_flushed(&source, &format!("key/{n}"), Rng::new(n).bytes(100)).await;
     }
-    let frames = fs::read(source.data_dir().join("member/store-v3/00000001/db")).expect("reads");
-    let newest = offset_of(&source.data_dir().join("member/store-v3/00000001/db"), &Rng::new(19).bytes(100)) as usize;
+    let frames = fs::read(source.data_dir().join("member/store-v5/00000001/db")).expect("reads");
+    let newest = offset_of(&source.data_dir().join("member/store-v5/00000001/db"), &Rng::new(19).bytes(100)) as usize;
 
     // The value takes several blocks, and does not compress.
     put_flushed(&server, "copy", [&Rng::new(1).bytes(100_000), &frames[newest - 200..newest + 100]].concat()).await;
@@ -221,7 +218,7 @@ async fn the_trimmed_segments_of_a_cluster_with_equal_flags_are_refused() {
     fs::rename(wal_dir(&server), &other).expect("moves");
     fs::remove_dir_all(server.data_dir()).expect("removes");
 
-    // The member's own snapshot and checkpoint lie in the middle of the other WAL, in the same term.
+    // The member's own checkpoint lies in the middle of the other WAL, in the same term.
     server.spawn().expect("starts");
     trim_between_puts(&server, 100, 5).await;
     Harm::Delete.apply(&server.data_dir().join("member/member-tag"));
@@ -237,10 +234,7 @@ async fn the_trimmed_segments_of_a_cluster_with_equal_flags_are_refused() {
     export(&server, &["--without-log"]).0.ok();
     fs::rename(&aside, wal_dir(&server)).expect("moves");
 
-    fs::remove_dir_all(server.data_dir().join("member/store-v3")).expect("removes");
-    assert_refused(&server, ".snap was made from");
-
-    // A salvage must not take the rest of a damaged WAL either.
+    // An export must not take the rest of a damaged WAL either.
     let segment = named(&wal_dir(&server), ".wal").pop().expect("a segment");
     files::flip(&segment, offset_of(&segment, b"after/290"));
     assert_refused(&server, "is damaged");
@@ -248,38 +242,19 @@ async fn the_trimmed_segments_of_a_cluster_with_equal_flags_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_with_the_ids_of_another_cluster_does_not_pass_for_a_peers() {
+async fn a_received_database_of_another_cluster_is_not_used() {
     let other = Server::mechi(&[SMALL_LOG, "--initial-cluster-token=other"]).started();
     snapshot(&other).await;
     other.must_stop();
 
     let server = Server::mechi(&[]).started();
-    server.must_stop();
-    fs::remove_dir_all(server.data_dir().join("member/store-v3")).expect("removes");
-    files::copy(&other.data_dir().join("member/snap"), &server.data_dir().join("member/snap"));
-
-    assert_refused(&server, "founded apart");
-    export(&server, &[]).0.fails_with("founded apart");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_export_refuses_the_snapshots_of_a_cluster_with_equal_flags_even_without_a_wal() {
-    let server = Server::mechi(&[SMALL_LOG]).started();
-    let snapshots = server.data_dir().join("member/snap");
-    let other = server.home.join("other");
-    snapshot(&server).await;
-    server.must_stop();
-    fs::rename(&snapshots, &other).expect("moves");
-    fs::remove_dir_all(server.data_dir()).expect("removes");
-
-    server.spawn().expect("starts");
     put(&server, "key", b"its own".to_vec()).await;
     server.must_stop();
-    files::copy(&other, &snapshots);
-    export(&server, &["--without-log"]).0.fails_with("founded apart");
+    files::copy(&other.data_dir().join("member/store-v5"), &server.data_dir().join("member/received"));
 
-    fs::remove_dir_all(wal_dir(&server)).expect("removes");
-    export(&server, &["--allow-loss"]).0.fails_with("founded apart");
+    assert!(export(&server, &[]).0.ok().contains("exported 1 key"));
+    server.spawn().expect("starts");
+    assert_eq!(all(&server).await[0].value, "its own");
 }
 
 #[tokio::test(flavor = "multi_thread")]

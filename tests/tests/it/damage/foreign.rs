@@ -4,11 +4,10 @@ use super::*;
 use mechi_tests::litter::Litter;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn foreign_files_outlast_snapshots_merges_restarts_and_a_rebuild() {
+async fn foreign_files_outlast_checkpoints_merges_and_restarts() {
     let single = Single::filled().await;
     let server = &single.server;
     let litter = Litter::scatter(&[server.data_dir(), single.wal_dir()], "1");
-    let is_checkpoint = |path: &&PathBuf| path.ends_with("checkpoint") || path.ends_with("checkpoint-copy");
 
     put_large(server, 0..7).await;
     let revision = server.client().await.put("key", "value").await.expect("puts");
@@ -18,13 +17,8 @@ async fn foreign_files_outlast_snapshots_merges_restarts_and_a_rebuild() {
     server.restart();
     server.must_stop();
     single.dump().ok();
-    named(&server.data_dir().join("member/store-v3"), "")
-        .iter()
-        .filter(is_checkpoint)
-        .for_each(|path| Harm::Flip.apply(path));
     server.spawn().expect("starts");
 
-    assert!(server.log_with("opened the data directory").contains("rebuilt"));
     assert!(all(server).await == before, "the data differs");
     litter.check().expect("nothing has changed");
 }

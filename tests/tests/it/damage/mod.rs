@@ -49,7 +49,7 @@ struct Single {
 }
 
 impl Single {
-    /// Starts it with snapshots, a trimmed log of several segments, and a last write that only the log has.
+    /// Starts it with a checkpoint, a trimmed log of several segments, and a last write that only the log has.
     async fn filled() -> Self {
         let mut server = Server::mechi(&[SMALL_LOG]);
         server.flags.push(format!("--wal-dir={}", server.home.join("wal").display()));
@@ -66,12 +66,10 @@ impl Single {
         self.server.home.join("wal")
     }
 
-    /// One file of each kind, with the kind's name in the metric. Both snapshots need the chunk.
+    /// One file of each kind, with the kind's name in the metric.
     fn files(&self) -> Vec<(&'static str, PathBuf)> {
         let (member, wal) = (self.server.data_dir().join("member"), self.wal_dir());
         vec![
-            ("chunk", oldest_chunk(&self.server)),
-            ("manifest", named(&member.join("snap"), ".snap").pop().expect("a manifest")),
             ("segment", named(&wal, ".wal").pop().expect("a segment")),
             ("vouched", wal.join("vouched")),
             ("identity", member.join("identity")),
@@ -86,10 +84,6 @@ impl Single {
         let (data, wal) = (self.server.data_dir(), self.wal_dir());
         command::mechi(&format!("dump --limit=1 --data-dir {} --wal-dir {}", data.display(), wal.display()))
     }
-}
-
-fn oldest_chunk(server: &Server) -> PathBuf {
-    named(&server.data_dir().join("member/snap"), ".chunk").remove(0)
 }
 
 async fn put(server: &Server, key: &str, value: Vec<u8>) {
@@ -119,7 +113,7 @@ async fn snapshot(server: &Server) {
     const FILLER_BYTES: usize = 512 << 10;
     let mut client = server.client().await;
     let first = client.status().await.expect("answers");
-    let due = (first.db_size_in_use as usize / 2).max(1 << 20);
+    let due = 1 << 20;
     let mut fillers = Vec::new();
     until("a snapshot", async || {
         let saved = snapshot_index(server);

@@ -48,16 +48,17 @@ async fn each_kind_of_damage_on_one_of_three_members_under_load_is_repaired_with
         ("segment", &|| newest(&wal, ".wal")),
         ("identity", &|| member.join("identity")),
         ("pair", &|| wal.join("pair")),
-        ("manifest", &|| newest(&member.join("snap"), ".snap")),
-        ("chunk", &|| newest(&member.join("snap"), ".chunk")),
+        ("checkpoint", &|| member.join("store-v5/checkpoint")),
+        ("generation", &|| named(&member.join("store-v5"), "")[0].join("db")),
     ];
     for (kind, file) in files {
         // After a flipped bit, the member may find all records in its own files.
         for harm in [if kind == "pair" { Harm::Flip } else { Harm::Truncate }, Harm::Delete] {
             repairs(&cluster, &format!("{harm:?} {kind}"), || {
                 harm.apply(&file());
-                // With its database, the member would repair a snapshot alone.
-                fs::remove_dir_all(cluster.data_dir(VICTIM).join(STORE_DIR)).expect("removes");
+                if kind == "checkpoint" {
+                    harm.apply(&member.join("store-v5/checkpoint-copy"));
+                }
             })
             .await;
             counter.goes_on(1).await;
@@ -86,10 +87,10 @@ async fn a_member_whose_flags_name_no_peer_is_repaired_also_after_an_interrupted
     repairs(&cluster, "a crash while the files were moved", || {
         fs::write(member.join("repairing"), "").expect("writes");
         ["identity", "advertised"].iter().for_each(|name| Harm::Delete.apply(&member.join(name)));
-        [&wal, &member.join("snap")].iter().for_each(|folder| fs::remove_dir_all(folder).expect("removes"));
+        [&wal, &member.join("store-v5")].iter().for_each(|folder| fs::remove_dir_all(folder).expect("removes"));
     })
     .await;
-    assert!(!member.join("repairing").exists() && !member.join("fetched").exists());
+    assert!(!member.join("repairing").exists() && !member.join("received").exists());
     cluster.wait_until_equal().await.expect("the hashes are equal");
 }
 
@@ -116,7 +117,7 @@ async fn files_of_another_cluster_are_not_blamed_on_the_majority() {
     let (cluster, _) = three(false).await;
     cluster.stop(VICTIM).expect("stops");
 
-    // Its checkpoint must be newer than the victim's snapshots, since a repair believes the newest file.
+    // Its checkpoint must be newer than the victim's other files, since a repair believes the newest file.
     let other = Server::mechi(&[]).started();
     for _ in 0..50 {
         put(&other, "key", b"the other's".to_vec()).await;
@@ -154,8 +155,8 @@ async fn a_repair_deletes_the_files_that_an_earlier_one_has_replaced_if_the_snap
     repairs(&cluster, "first", || Harm::Flip.apply(&identity)).await;
     repairs(&cluster, "second", || {
         Harm::Flip.apply(&identity);
-        let chunk = disk.join("member/damaged/snap/0000000000000009-00000000-0000000000000007-00000005.chunk");
-        assert!(fs::write(chunk, vec![0; 400 << 20]).is_err(), "the disk is not full");
+        let replaced = named(&disk.join("member/damaged/store-v5"), "")[0].join("db");
+        assert!(fs::write(replaced, vec![0; 400 << 20]).is_err(), "the disk is not full");
     })
     .await;
     cluster.wait_until_equal().await.expect("the hashes are equal");

@@ -17,6 +17,13 @@ fn at_once<T: Send>(cases: impl IntoIterator<Item = T>, run: impl AsyncFn(T) + S
     });
 }
 
+/// A filled member that has ended its merges. Their checkpoint writes to the WAL, which would meet or hide the damage.
+async fn at_rest() -> Single {
+    let single = Single::filled().await;
+    scrubbed(&single.server).await;
+    single
+}
+
 /// Checks that a backup succeeds, that no damage is left, and that a start after a kill has all data.
 async fn assert_intact(single: &Single, before: &[KeyValue]) {
     let server = &single.server;
@@ -31,8 +38,8 @@ async fn assert_intact(single: &Single, before: &[KeyValue]) {
 
 #[test]
 fn a_flipped_bit_in_any_kind_of_file_is_reported_and_repaired_and_a_restart_loses_nothing() {
-    at_once(0..9, async |place: usize| {
-        let single = Single::filled().await;
+    at_once(0..7, async |place: usize| {
+        let single = at_rest().await;
         let ((kind, path), before) = (single.files().remove(place), all(&single.server).await);
         Harm::Flip.apply(&path);
         repaired(&single.server, kind, &path).await;
@@ -44,14 +51,14 @@ fn a_flipped_bit_in_any_kind_of_file_is_reported_and_repaired_and_a_restart_lose
 #[test]
 fn files_of_all_kinds_that_are_truncated_emptied_or_deleted_at_once_are_repaired() {
     at_once([Harm::Truncate, Harm::Empty, Harm::Delete], async |harm: Harm| {
-        let single = Single::filled().await;
+        let single = at_rest().await;
         let (files, before) = (single.files(), all(&single.server).await);
         single.server.freeze().expect("runs");
         files.iter().for_each(|(_, path)| harm.apply(path));
         named(&single.wal_dir(), ".free").iter().for_each(|path| harm.apply(path));
         single.server.thaw().expect("runs");
         scrubbed(&single.server).await;
-        for (kind, path) in files.iter().filter(|(kind, _)| *kind != "manifest") {
+        for (kind, path) in &files {
             repaired(&single.server, kind, path).await;
         }
         assert_intact(&single, &before).await;
@@ -59,30 +66,49 @@ fn files_of_all_kinds_that_are_truncated_emptied_or_deleted_at_once_are_repaired
 }
 
 #[test]
-fn a_deleted_generation_and_a_damaged_checkpoint_are_repaired_without_a_rebuild() {
-    at_once([None, Some(Harm::Flip), Some(Harm::Delete)], async |harm: Option<Harm>| {
-        let single = Single::filled().await;
-        let (store, before) = (single.server.data_dir().join(STORE_DIR), all(&single.server).await);
-        scrubbed(&single.server).await;
-        match harm {
-            // The snapshot of an idle member writes a new checkpoint, which can replace the damaged one unnoticed.
-            Some(harm) => {
-                until("the scrubber sees the damage", async || {
-                    harm.apply(&store.join("checkpoint"));
-                    scrubbed(&single.server).await;
-                    single.server.log().contains("a file is damaged")
-                })
-                .await;
-            }
-            None => fs::remove_dir_all(&named(&store, "")[0]).expect("removes"),
-        }
-        repaired(&single.server, "store", &harm.map_or(store.clone(), |_| store.join("checkpoint"))).await;
+fn a_damaged_checkpoint_is_repaired_without_a_restart() {
+    at_once([Harm::Flip, Harm::Delete], async |harm: Harm| {
+        let single = at_rest().await;
+        let (path, before) = (single.server.data_dir().join(STORE_DIR).join("checkpoint"), all(&single.server).await);
+        // An idle member writes a new checkpoint, which can replace the damaged one unnoticed.
+        until("the scrubber sees the damage", async || {
+            harm.apply(&path);
+            scrubbed(&single.server).await;
+            single.server.log().contains("a file is damaged")
+        })
+        .await;
+        repaired(&single.server, "store", &path).await;
+        single.server.never_logged("has failed");
         assert_intact(&single, &before).await;
-        assert!(!single.server.log().contains("is rebuilt"));
     });
 }
 
-/// There is no snapshot, so only the parity has the values.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_member_with_more_damage_than_parity_ends_and_serves_again_once_the_file_is_back() {
+    let server = Server::mechi(&["--scrub-period=0s"]).started();
+    let (before, path, intact) = damage_beyond_parity(&server).await;
+    assert_eq!(server.ends_with("store-v5 is damaged").code(), Some(1));
+
+    fs::write(path, intact).expect("writes");
+    server.spawn().expect("starts again");
+    assert!(all(&server).await == before, "the data differs");
+}
+
+/// Fills a member, and then zeroes a part of a sealed generation. Returns the data, the file, and its former bytes.
+async fn damage_beyond_parity(server: &Server) -> (Vec<KeyValue>, PathBuf, Vec<u8>) {
+    use std::os::unix::fs::FileExt;
+    mechi_harness::fill::fill(&server.endpoint(), 1, 1_000, 8 << 10, |n| format!("key/{n}")).await;
+    let before = all(server).await;
+    server.must_stop();
+    server.spawn().expect("starts again");
+
+    let path = named(&server.data_dir().join(STORE_DIR), "00000001")[0].join("db");
+    let intact = fs::read(&path).expect("reads");
+    let file = fs::File::options().write(true).open(&path).expect("opens");
+    file.write_all_at(&vec![0; 1 << 18], intact.len() as u64 / 2).expect("writes");
+    (before, path, intact)
+}
+
 #[test]
 fn a_lone_member_heals_eight_bad_sectors_while_it_runs_or_starts_and_keeps_its_database() {
     use std::os::unix::fs::FileExt;
@@ -110,7 +136,7 @@ fn a_lone_member_heals_eight_bad_sectors_while_it_runs_or_starts_and_keeps_its_d
         repaired(&server, "store", &server.data_dir().join(STORE_DIR)).await;
         until("the file is as it was", async || fs::read(&path).is_ok_and(|found| found == intact)).await;
         assert!(all(&server).await == before, "the data differs");
-        assert!(!server.log().contains("is rebuilt") && !server.log().contains("is lost"));
+        assert!(!server.log().contains("is rebuilt") && !server.log().contains("has failed"));
     });
 }
 
@@ -128,33 +154,26 @@ async fn a_generation_without_a_seal_gets_one_and_does_not_count_as_damaged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_is_still_counted_after_the_restart_that_rebuilds_the_database() {
-    use std::os::unix::fs::FileExt;
-    let server = Server::mechi(&["--scrub-period=0s"]).started();
-    mechi_harness::fill::fill(&server.endpoint(), 1, 1_000, 8 << 10, |n| format!("key/{n}")).await;
-    let before = all(&server).await;
-    server.must_stop();
-    server.spawn().expect("starts again");
-    assert!(server.client().await.get("none").await.is_ok());
-    let file = named(&server.data_dir().join(STORE_DIR), "00000001")[0].join("db");
-    let file = fs::File::options().write(true).open(file).expect("opens");
-    // More than the parity restores.
-    file.write_all_at(&vec![0; 1 << 18], file.metadata().expect("exists").len() / 2).expect("writes");
-    server.log_with("the sled database is lost");
+async fn more_damage_than_parity_is_repaired_from_peers_and_is_still_counted_afterwards() {
+    let cluster = Cluster::start(Kind::Mechi, 3, &["--scrub-period=0s"]).expect("they start");
+    let server = &cluster.members[0];
+    let (before, ..) = damage_beyond_parity(server).await;
+    server.log_with("the sled database has failed");
     let serves_again = |(_, since): (&str, &str)| since.contains("ready to serve client requests");
-    until("it serves again", async || server.log().rsplit_once("the sled database is lost").is_some_and(serves_again))
-        .await;
-    assert!(metric(&server, r#"mechi_damaged_files_total{kind="store"}"#) >= 1);
-    assert!(all(&server).await == before, "the data differs");
+    until("it serves again", async || {
+        server.log().rsplit_once("the sled database has failed").is_some_and(serves_again)
+    })
+    .await;
+    assert!(metric(server, r#"mechi_damaged_files_total{kind="store"}"#) >= 1);
+    assert!(all(server).await == before, "the data differs");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleted_folders_of_log_and_snapshots_are_made_again() {
-    let single = Single::filled().await;
+async fn a_deleted_folder_of_the_log_is_made_again() {
+    let single = at_rest().await;
     let before = all(&single.server).await;
     single.server.freeze().expect("runs");
     fs::remove_dir_all(single.wal_dir()).expect("removes");
-    fs::remove_dir_all(single.server.data_dir().join("member/snap")).expect("removes");
     single.server.thaw().expect("runs");
     scrubbed(&single.server).await;
     assert_intact(&single, &before).await;
@@ -173,32 +192,7 @@ async fn a_damaged_sealed_segment_of_a_member_without_a_snapshot_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn later_snapshots_do_not_share_a_damaged_chunk() {
-    let single = Single::filled().await;
-    Harm::Flip.apply(&oldest_chunk(&single.server));
-    let saved = || single.server.log().matches("saved snapshot").count();
-    let (wanted, mut number) = (saved() + 2, 7);
-    while saved() < wanted {
-        put_large(&single.server, number..number + 1).await;
-        number += 1;
-    }
-    let before = all(&single.server).await;
-    single.server.restart();
-    assert!(all(&single.server).await == before, "the data differs");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_backup_does_not_depend_on_the_files_of_snapshots() {
-    let single = Single::filled().await;
-    backup(&single.server);
-    let intact = fs::read(single.server.home.join("backup.db")).expect("reads");
-    fs::rename(single.server.data_dir().join("member/snap"), single.server.home.join("moved")).expect("moves");
-    backup(&single.server);
-    assert!(fs::read(single.server.home.join("backup.db")).expect("reads") == intact);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_catches_up_from_members_with_a_damaged_chunk() {
+async fn a_new_member_catches_up_from_members_with_a_bad_sector() {
     let cluster = Cluster::start(Kind::Mechi, 3, &[SMALL_LOG]).expect("they start");
     put_large(&cluster.members[0], 0..7).await;
     cluster.members[2].must_kill();
@@ -206,7 +200,7 @@ async fn a_new_member_catches_up_from_members_with_a_damaged_chunk() {
     cluster.replace(2).await.expect("the others accept it");
     for member in &cluster.members[..2] {
         snapshot(member).await;
-        Harm::Flip.apply(&oldest_chunk(member));
+        files::flip(&named(&member.data_dir().join(STORE_DIR), "")[0].join("db"), 500_000);
     }
     cluster.spawn(2).expect("it serves");
     let new = &cluster.members[2];

@@ -1,4 +1,4 @@
-//! A single member with damaged files: a start and an export use every intact copy, and name what has none.
+//! A single member with damaged files: an export uses every intact copy, and names what has none.
 
 use super::*;
 use mechi_harness::size;
@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 4_000;
 /// The first byte of each value.
 const MARK: u8 = 0xa7;
 
-/// A stopped member with a database, two snapshots, and a trimmed WAL that has the keys from 301 on.
+/// A stopped member with a database, and a trimmed WAL that has only the last keys.
 struct Stopped {
     server: Server,
     /// The values, which do not compress, and their keys, by their first eight bytes.
@@ -33,7 +33,6 @@ impl Stopped {
                 older = snapshot_index(&server);
             }
         }
-        // The later keys trigger the newer snapshot. A second `snapshot()` could make two and trim their WAL.
         until("the newer snapshot", async || snapshot_index(&server) > older).await;
         if is_killed {
             server.must_kill()
@@ -60,11 +59,11 @@ impl Stopped {
         found
     }
 
-    /// The files of the WAL, the snapshots and the database, below the data directory.
+    /// The files of the WAL and the database, below the data directory.
     fn files(&self) -> Vec<PathBuf> {
         let data = self.server.data_dir();
         let is_data = |path: &PathBuf| {
-            ["wal", "snap", "store-v3"].iter().any(|it| path.starts_with(Path::new("member").join(it)))
+            ["wal", "store-v5"].iter().any(|it| path.starts_with(Path::new("member").join(it)))
                 && !name(path).ends_with(".free")
                 && fs::metadata(data.join(path)).is_ok_and(|about| about.is_file() && about.len() > 0)
         };
@@ -116,10 +115,10 @@ async fn flipped_bits_in_the_wal_beside_an_intact_database_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flipped_bits_in_a_chunk_and_in_another_record_of_the_database_lose_nothing() {
+async fn flipped_bits_in_two_records_of_the_database_lose_nothing() {
     let stopped = Stopped::new(false).await;
-    stopped.flip(10, "snap/");
-    stopped.flip(200, "store-v3/");
+    stopped.flip(10, "store-v5/");
+    stopped.flip(200, "store-v5/");
     stopped.has_lost_nothing().await;
 }
 
@@ -134,26 +133,6 @@ async fn an_export_names_a_record_without_an_intact_copy_and_saves_the_rest_only
     let (ran, keys) = stopped.export(&data, "--allow-loss");
     assert_eq!(ran.said.lines().filter(|it| it.starts_with("missing")).collect::<Vec<_>>(), [line]);
     assert_eq!(keys, (0..KEYS).filter(|n| *n != 10).collect());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn without_the_database_an_export_corrects_a_bit_of_a_chunk_and_takes_a_lost_chunk_from_the_wal() {
-    let stopped = Stopped::new(false).await;
-    let data = stopped.server.data_dir();
-    let chunks = stopped.files().into_iter().filter(|path| name(path).ends_with(".chunk")).map(|path| data.join(path));
-    let mut harmed = BTreeSet::new();
-    for (keys, chunk) in chunks.map(|path| (stopped.find(&path), path)) {
-        let Some((n, at)) = keys.into_iter().find(|(n, _)| [10, 450].contains(n)) else { continue };
-        match n {
-            10 => files::flip(&chunk, at as u64),
-            _ => fs::remove_file(chunk).expect("removes"),
-        }
-        harmed.insert(n);
-    }
-    assert_eq!(harmed, [10, 450].into());
-    fs::remove_dir_all(data.join("member/store-v3")).expect("removes");
-    let (ran, keys) = stopped.export(&data, "");
-    assert_eq!(keys.len() as u64, KEYS, "{}", ran.said);
 }
 
 /// Whether a line of an export says that this revision may be missing.
@@ -172,7 +151,16 @@ fn names(line: &str, revision: u64) -> bool {
 async fn after_two_random_damages_every_record_with_an_intact_copy_is_exported_and_every_other_named() {
     let bases = [Stopped::new(false).await, Stopped::new(true).await].map(|stopped| {
         let with_keys = |path: PathBuf| (stopped.find(&stopped.server.data_dir().join(&path)), path);
-        (stopped.files().into_iter().map(with_keys).collect::<Vec<_>>(), stopped)
+        let mut files: Vec<_> = stopped.files().into_iter().map(with_keys).collect();
+
+        // A request in the WAL does not say its revision, so it is no copy of a record that the database has.
+        let is_wal = |path: &Path| path.starts_with("member/wal");
+        let stored = files.iter().filter(|(_, path)| !is_wal(path)).flat_map(|(keys, _)| keys);
+        let stored: BTreeSet<u64> = stored.map(|(n, _)| *n).collect();
+        for (keys, _) in files.iter_mut().filter(|(_, path)| is_wal(path)) {
+            keys.retain(|(n, _)| !stored.contains(n));
+        }
+        (files, stopped)
     });
     let mut wrong = Vec::new();
     for seed in size::seeds(12, 50) {
@@ -194,11 +182,9 @@ async fn after_two_random_damages_every_record_with_an_intact_copy_is_exported_a
                 _ => fs::remove_file(data.join(path)).expect("removes"),
             }
             let mut left = if how == "delete" { Vec::new() } else { stopped.find(&data.join(path)) };
-            // A chunk is one LZ4 block: from lost bytes on, keys and revisions are references that cannot be resolved.
-            let is_cut = how != "flip" && name(path).ends_with(".chunk");
-            left.retain(|(_, found)| !is_cut || found + 2 * VALUE_BYTES < at as usize / 4_096 * 4_096);
+            left.retain(|found| keys.contains(found));
             // A frame of the database that was cut has lost its CRC, and no later frame has those of its records.
-            let is_torn = how == "truncate" && path.starts_with("member/store-v3");
+            let is_torn = how == "truncate" && path.starts_with("member/store-v5");
             left.retain(|(_, found)| !is_torn || found + mechi_core::limits::BLOCK_BYTES_MAX < at as usize);
             (format!("{how} {} at {at}", path.display()), left)
         };

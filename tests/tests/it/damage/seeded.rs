@@ -4,7 +4,7 @@
 //! - W2: an export that exits with 0 has that state and history.
 //! - W3: `--allow-loss` saves the rest, and lists every key that differs.
 //! - W4: an export and a refused start change no file.
-//! - W5: damage to the database alone, or to the snapshots alone, loses nothing.
+//! - W5: damage to the database alone loses nothing, if it is of single sectors or the WAL was never trimmed.
 //!
 //! No reader can notice a WAL whose end is gone together with all record of it. An earlier state then passes, but none
 //! from before what an undamaged file has seen. `MECHI_TEST_SEED` repeats one store.
@@ -28,8 +28,7 @@ const THREADS: usize = 6;
 
 const WAL: &str = "member/wal";
 const VOUCHED: &str = "member/wal/vouched";
-const SNAPSHOTS: &str = "member/snap";
-const DATABASE: &str = "member/store-v3";
+const DATABASE: &str = "member/store-v5";
 
 #[test]
 fn no_start_and_no_export_takes_a_damaged_store_for_whole() {
@@ -95,7 +94,7 @@ impl Case {
         let mut bad_pages = BadPages::default();
         let mut damages = Vec::new();
         // Data is lost only where several copies are, so most damages take the folders in turn.
-        let folders = [WAL, DATABASE, SNAPSHOTS, WAL, DATABASE];
+        let folders = [WAL, DATABASE, DATABASE, WAL, DATABASE];
         let first = rng.below(5) as usize;
         for number in 0..=rng.below(5) as usize {
             let folder = if rng.chance(75) { folders[(first + number) % 5] } else { *rng.pick(&folders) };
@@ -200,7 +199,14 @@ impl Case {
     }
 
     fn must_survive(&self) -> bool {
-        [DATABASE, SNAPSHOTS].iter().any(|folder| self.damages.iter().all(|(path, _)| path.starts_with(folder)))
+        let is_of_sector =
+            |damage: &Damage| matches!(damage, Damage::Changed(_) | Damage::Zeroed(_) | Damage::Unreadable(_));
+        // The two files of the checkpoint stand in for each other, and a seal for its own generation only.
+        let folders: BTreeSet<_> = self.damages.iter().map(|(path, _)| path.parent()).collect();
+        let files: BTreeSet<_> = self.damages.iter().map(|(path, _)| path).collect();
+        let can_heal = folders.len() == files.len() && self.damages.iter().all(|(_, damage)| is_of_sector(damage));
+
+        self.damages.iter().all(|(path, _)| path.starts_with(DATABASE)) && (can_heal || !self.aged.was_trimmed)
     }
 
     fn check_unchanged(&self) -> Result<()> {
@@ -307,6 +313,6 @@ fn lists(line: &str, change: &Change) -> bool {
     if line.contains("after revision") {
         return change.revision > *last;
     }
-    let is_range = line.ends_with("with unknown keys") || line.contains("no checksum confirms");
+    let is_range = line.ends_with("with unknown keys");
     is_range && (*first..=*last).contains(&change.revision)
 }

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 const HARMS: [Harm; 4] = [Harm::Flip, Harm::Truncate, Harm::Empty, Harm::Delete];
 
-/// The content of every file of log, snapshots and the member's folder, but the ballast.
+/// The content of every file of the log and of the member's folder, but the ballast.
 fn contents(single: &Single) -> BTreeMap<PathBuf, Vec<u8>> {
     let member = single.server.data_dir().join("member");
-    let files = [member.join("snap"), single.wal_dir(), member].into_iter().flat_map(|folder| named(&folder, ""));
+    let files = [single.wal_dir(), member].into_iter().flat_map(|folder| named(&folder, ""));
     let files = files.filter(|path| path.is_file() && name(path) != "ballast" && !name(path).ends_with(".free"));
     files.map(|path| (path.clone(), fs::read(path).expect("reads"))).collect()
 }
@@ -39,28 +39,23 @@ fn damage_lines(single: &Single) -> String {
     out.lines().filter(|line| line.starts_with("DAMAGE")).collect::<Vec<_>>().join("\n")
 }
 
-/// A stopped member with one snapshot, and a log of several segments that needs it.
-async fn with_one_snapshot() -> (Single, Vec<KeyValue>) {
+/// A stopped member with a checkpoint, and a log of several segments that goes on from it.
+async fn with_a_long_log() -> (Single, Vec<KeyValue>) {
     let mut single = Single::filled().await;
-    put_large(&single.server, 7..12).await;
-    snapshot(&single.server).await;
     single.server.stop().expect("stops");
     single.server.flags.retain(|flag| flag != SMALL_LOG);
-    let mut manifests = named(&single.server.data_dir().join("member/snap"), ".snap");
-    manifests.pop();
-    manifests.iter().for_each(|older| fs::remove_file(older).expect("removes"));
     single.server.spawn().expect("starts");
+    // A checkpoint after a merge would trim the log.
+    scrubbed(&single.server).await;
     put_large(&single.server, 12..32).await;
     let before = all(&single.server).await;
-    single.server.stop().expect("stops");
+    single.server.must_kill();
     (single, before)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_that_fails_names_the_file_and_the_next_step_and_changes_nothing() {
-    let (single, before) = with_one_snapshot().await;
-    // With its database, the start would need no chunk.
-    fs::remove_dir_all(single.server.data_dir().join(STORE_DIR)).expect("removes");
+    let (single, before) = with_a_long_log().await;
     let intact = contents(&single);
     let mut files = single.files();
     files.retain(|(kind, _)| !["vouched", "founders", "advertised"].contains(kind));
@@ -93,12 +88,9 @@ async fn a_start_that_can_do_without_a_damaged_file_reports_and_repairs_it() {
     let single = Single::filled().await;
     let before = all(&single.server).await;
     for harm in [Harm::Flip, Harm::Delete] {
-        // A repair leaves one snapshot; the start needs an older one to fall back to.
-        put(&single.server, "last", b"write".to_vec()).await;
-        snapshot(&single.server).await;
         single.server.stop().expect("stops");
         let mut files = single.files();
-        files.retain(|(kind, _)| ["manifest", "vouched", "founders"].contains(kind));
+        files.retain(|(kind, _)| ["vouched", "founders"].contains(kind));
         files.iter().for_each(|(_, path)| harm.apply(path));
         single.server.spawn().expect("starts");
         for (kind, path) in &files {
@@ -108,16 +100,6 @@ async fn a_start_that_can_do_without_a_damaged_file_reports_and_repairs_it() {
     single.server.stop().expect("stops");
     single.dump().ok();
     single.server.spawn().expect("starts");
-    assert!(all(&single.server).await[..7] == before[..7], "the data differs");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_chunk_of_the_only_snapshot_is_repaired_from_the_database_after_the_start() {
-    let (single, before) = with_one_snapshot().await;
-    let (kind, path) = single.files().into_iter().find(|(kind, _)| *kind == "chunk").expect("there is one");
-    Harm::Flip.apply(&path);
-    single.server.spawn().expect("starts");
-    repaired(&single.server, kind, &path).await;
     assert!(all(&single.server).await == before, "the data differs");
 }
 
@@ -134,7 +116,7 @@ async fn a_wiped_log_without_its_file_vouched_does_not_start_as_an_empty_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_names_every_damaged_or_missing_file() {
-    let (single, _) = with_one_snapshot().await;
+    let (single, _) = with_a_long_log().await;
     let (intact, mut files) = (contents(&single), single.files());
     let segments = named(&single.wal_dir(), ".wal");
     files.push(("segment", segments[segments.len() - 2].clone()));

@@ -61,9 +61,7 @@ async fn prepared_members_switch_without_a_rebuild_across_compactions_and_defrag
             member.log_with(ANCHORED);
             [SET_ASIDE, REBUILT].into_iter().for_each(|text| member.never_logged(text));
         }
-        // The chunks have the same records as the database.
         site.members[0].stop().expect("it runs");
-        fs::remove_dir_all(site.members[0].data_dir().join("member/store-v3")).expect("it has one");
         site.run_mechi(0);
         assert_eq!(site.facts(0).await, site.facts(2).await);
     }

@@ -6,7 +6,6 @@
 
 use super::intact_copies::{Copies, record_with_value};
 use super::log::Log;
-use super::wire_search;
 use crate::command;
 use crate::disk::Disk;
 use crate::limits::SALVAGE_ANCHORS_MAX;
@@ -14,6 +13,8 @@ use crate::outcome::Fatal;
 use crate::store::entry::Head;
 use crate::types::entry::Entry;
 use crate::types::{Index, Revision};
+use mechi_proto::etcdserverpb::{PutRequest, TxnRequest, request_op};
+use mechi_proto::mechipb::command::Request;
 use std::collections::BTreeMap;
 
 /// The records to look for, grouped by key. Each key's records are in revision order.
@@ -25,13 +26,20 @@ struct Match {
     index: Index,
 }
 
+/// Where the replay must resume.
+pub(super) struct Anchor {
+    pub(super) index: Index,
+    /// Whether the WAL has lost no entry up to the one that wrote the newest put.
+    pub(super) is_reached_by_wal: bool,
+}
+
 /// Finds the anchor. `records` must be sorted, and must come from entries with an index above `after`.
 pub(super) fn find(
     records: &[Revision],
     copies: &Copies,
     log: &Log<'_, impl Disk>,
     after: Index,
-) -> Result<Index, Fatal> {
+) -> Result<Anchor, Fatal> {
     let heads = records.iter().rev().filter_map(|revision| copies.head(*revision));
     let newest_puts: Vec<&Head> = heads.filter(|head| !head.summary.tombstone).take(SALVAGE_ANCHORS_MAX).collect();
 
@@ -51,10 +59,12 @@ pub(super) fn find(
     // If no intact entry matches the newest record, a lost entry must have written it. Assume that this entry was in
     // the first gap after the last match.
     let is_newest_matched = newest_puts.first().is_some_and(|head| head.summary.revision == newest_match.revision);
-    match log.lost_after(newest_match.index).first() {
-        Some(lost) if !is_newest_matched => Ok(*lost.end()),
-        _ => Ok(newest_match.index),
-    }
+    let index = match log.lost_after(newest_match.index).first() {
+        Some(lost) if !is_newest_matched => *lost.end(),
+        _ => newest_match.index,
+    };
+    let has_earlier_loss = log.lost_after(after).first().is_some_and(|lost| *lost.start() <= index);
+    Ok(Anchor { index, is_reached_by_wal: is_newest_matched && !has_earlier_loss })
 }
 
 impl Match {
@@ -63,17 +73,34 @@ impl Match {
     fn advance(&mut self, entry: &Entry, candidates: &Candidates<'_>) {
         let Ok(batch) = command::decode(&entry.data) else { return };
 
-        for put in wire_search::puts(&entry.data) {
-            let Some(heads) = candidates.get(put.key) else { continue };
+        let puts = batch.commands.iter().flat_map(|command| match &command.request {
+            Some(Request::Put(put)) => vec![put],
+            Some(Request::Txn(txn)) => puts_in(txn),
+            _ => Vec::new(),
+        });
+
+        for put in puts {
+            let Some(heads) = candidates.get(&put.key[..]) else { continue };
             for head in heads {
                 let revision = head.summary.revision;
-                if revision > self.revision && is_made_by(head, put.value, batch.wall_ms) {
+                if revision > self.revision && is_made_by(head, &put.value, batch.wall_ms) {
                     *self = Self { revision, index: entry.index };
                     break;
                 }
             }
         }
     }
+}
+
+/// The puts in both branches of a transaction, at any depth.
+fn puts_in(txn: &TxnRequest) -> Vec<&PutRequest> {
+    let operations = txn.success.iter().chain(&txn.failure);
+    let puts = operations.flat_map(|operation| match &operation.request {
+        Some(request_op::Request::RequestPut(put)) => vec![put],
+        Some(request_op::Request::RequestTxn(nested)) => puts_in(nested),
+        _ => Vec::new(),
+    });
+    puts.collect()
 }
 
 /// Whether a put of `value` at the time `wall_ms` yields the record whose checksum and stamp are in `head`.

@@ -1,17 +1,17 @@
 //! Makes a valid state from a set of records that may be incomplete.
 //!
-//! A snapshot must pass the checks of a restore: the versions of each key must be consecutive, and the checksums must
-//! match. An incomplete set of records fails them. So a [`Draft`] starts from a *base* (an intact checkpoint or
-//! manifest), drops the records that cannot be kept, and recomputes the checksums.
+//! A state must pass the checks of a restore: the versions of each key must be consecutive, and the checksums must
+//! match. An incomplete set of records fails them. So a [`Draft`] starts from a *base*, the state of the checkpoint,
+//! drops the records that cannot be kept, and recomputes the checksums.
 //!
 //! Invariant: every step that may make the state differ from the original adds a [`Loss`]. The recomputed checksums
 //! could not reveal the difference.
 
-use super::anchor;
-use super::base_state::{Indexed, Selection, build_index, find_gaps, ranges_contain};
+use super::anchor::{self, Anchor};
 use super::intact_copies::Copies;
 use super::log::Log;
 use super::loss::Loss;
+use super::selection::{Indexed, Selection, build_index, find_gaps, ranges_contain};
 use crate::apply::state::State;
 use crate::apply::{AnswerTo, Outcomes, apply};
 use crate::command;
@@ -81,15 +81,18 @@ impl Draft {
     }
 
     /// Adds the known records that are newer than the base, and advances the state to the *anchor*: the WAL entry that
-    /// wrote the last of them.
+    /// wrote the last of them. It adds none if a replay can make them again, since only that proves them complete.
     pub(super) fn add_newer_records(&mut self, copies: &Copies, log: &Log<'_, impl Disk>) -> Result<(), Fatal> {
         let base_revision = self.meta.revision;
         let newer = copies.revisions_between(Revision::new(base_revision, u32::MAX), Revision::new(i64::MAX, 0));
         let Some(last_revision) = newer.last().map(|last| last.main) else { return Ok(()) };
+        let Anchor { index: anchor, is_reached_by_wal } = anchor::find(&newer, copies, log, self.meta.applied_index)?;
+        if is_reached_by_wal && self.selection.is_whole(copies) {
+            return Ok(());
+        }
         self.losses.push(Loss::UnverifiedAfter(base_revision));
 
         // The records contain only the changes to keys. All other changes up to the anchor must be replayed.
-        let anchor = anchor::find(&newer, copies, log, self.meta.applied_index)?;
         for lost in log.lost_after(self.meta.applied_index) {
             if *lost.end() <= anchor {
                 self.losses.push(Loss::Metadata(lost));

@@ -28,7 +28,7 @@ pub struct Damaged<'a, D> {
     pub disk: &'a D,
     /// The WAL's folder on that disk.
     pub wal: &'a str,
-    /// The snapshots' folder on that disk.
+    /// The folder on that disk in which an older version or a takeover has left snapshots.
     pub snapshots: &'a str,
     /// Whether the WAL's folder must contain the file `vouched`, because that file was once made durable. Early
     /// versions of Mechi did not write it.
@@ -42,11 +42,7 @@ pub struct Damaged<'a, D> {
 }
 
 /// Where a salvage writes.
-pub struct Scratch<'a, O, S> {
-    /// The disk for the snapshots that the salvage makes.
-    pub disk: &'a O,
-    /// An empty folder on that disk.
-    pub dir: &'a str,
+pub struct Scratch<'a, S> {
     /// An empty database.
     pub store: &'a S,
     /// Bytes of values that a replay may keep in memory.

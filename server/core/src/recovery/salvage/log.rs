@@ -6,9 +6,8 @@
 //! A lost batch may have replaced earlier, uncommitted entries, but only with entries from a new leader. So the
 //! uncommitted entries before the damage are kept only if the term after the damage is still the same.
 
-use super::wire_search::{self, Put};
 use crate::disk::sectors::Holes;
-use crate::disk::{self, Disk, join};
+use crate::disk::{self, Disk};
 use crate::outcome::Fatal;
 use crate::types::entry::Entry;
 use crate::types::{Index, Term};
@@ -24,8 +23,6 @@ use std::ops::RangeInclusive;
 pub(super) struct Log<'a, D> {
     disk: &'a D,
     dir: &'a str,
-    /// The numbers of all segments, ascending.
-    segments: Vec<u64>,
     places: BTreeMap<Index, Place>,
     /// The highest commit index in an intact batch.
     pub(super) commit: Index,
@@ -58,16 +55,8 @@ impl<'a, D: Disk> Log<'a, D> {
     /// Reads all segments in `dir`. What cannot be read counts as lost.
     pub(super) fn scan(disk: &'a D, dir: &'a str, bit_flips: BitFlips) -> Self {
         let segments = inspect::segments(disk, dir).unwrap_or_default();
-        let mut log = Self {
-            disk,
-            dir,
-            segments: segments.clone(),
-            places: BTreeMap::new(),
-            commit: 0,
-            last: 0,
-            is_end_lost: false,
-            corrected: Vec::new(),
-        };
+        let mut log =
+            Self { disk, dir, places: BTreeMap::new(), commit: 0, last: 0, is_end_lost: false, corrected: Vec::new() };
 
         let mut tail = Tail::default();
         for id in segments {
@@ -164,17 +153,6 @@ impl<'a, D: Disk> Log<'a, D> {
             }
         }
         Ok(())
-    }
-
-    /// Passes everything in the segments that looks like a put to `visit`, also from damaged batches.
-    pub(super) fn visit_puts(&self, mut visit: impl FnMut(Put<'_>)) {
-        for id in &self.segments {
-            let path = join(self.dir, &inspect::name(*id));
-            let Ok((bytes, _)) = disk::read_around_holes(self.disk, &path) else { continue };
-            for put in wire_search::puts(&bytes) {
-                visit(put);
-            }
-        }
     }
 
     /// Reads the entries at `places`, which are all in one segment.

@@ -29,9 +29,6 @@ pub enum Loss {
     /// These entries were applied to incomplete data, so their outcomes and revisions may differ from the original
     /// ones. The number is the state's revision before them.
     Outcomes(RangeInclusive<Index>, i64),
-    /// No checksum confirms the records of these revisions. They come from a damaged chunk, or were inferred from the
-    /// requests in the WAL.
-    Confirmation(RangeInclusive<i64>),
     /// The damage in this segment of the WAL was corrected as one flipped bit, but may have been other damage.
     Correction(String),
 }

@@ -1,26 +1,40 @@
 //! Saves what is left when records or entries are gone for good, and lists the losses.
 //!
-//! The state is made of three parts: the newest *base* (an intact checkpoint or manifest), the database's newer
+//! The state is made of three parts: the checkpoint, which is its *base*, the database's newer
 //! records, and the intact WAL entries after these records. A state is proven complete only if its base matches the
 //! stored checksums, and every later entry was replayed. Anything obtained in another way is listed as a [`Loss`], even
 //! if it looks complete.
 
-use super::base_state::{Files, Selection, ranges_contain};
 use super::draft::Draft;
 use super::inputs::{Damaged, Remains, Scratch};
+use super::intact_copies::Copies;
 use super::log::{BitFlips, Log};
 use super::loss::Loss;
-use super::{Findings, Salvage, inferred};
+use super::selection::Selection;
+use super::wal_evidence::Evidence;
 use crate::apply::state::State;
 use crate::disk::Disk;
+use crate::limits::SLICE_KEYS_MAX;
 use crate::outcome::Fatal;
 use crate::recovery::replay::replay;
+use crate::recovery::restore::{self, Filling};
 use crate::store::Store;
-use crate::store::catalog::Catalog;
-use crate::store::entry::Entry;
-use crate::types::Index;
+use crate::store::catalog::{Catalog, Sizes};
+use crate::store::checkpoint::Checkpoint;
+use crate::types::{Index, MemberId, Revision};
 use crate::wal::inspect;
 use mechi_proto::mechipb::StateMeta;
+
+/// One salvage of one member.
+pub struct Salvage<'a, D, R, S> {
+    member: Damaged<'a, D>,
+    database: &'a R,
+    evidence: &'a Evidence,
+    scratch: Scratch<'a, S>,
+    copies: Copies,
+    /// The state of the checkpoint with its records, if there is an intact checkpoint.
+    base: Option<(StateMeta, Selection)>,
+}
 
 /// The result of [`Salvage::partial`]. Its values are in the scratch store.
 pub struct Partial {
@@ -40,119 +54,88 @@ struct DoubtfulEntries {
     revision: i64,
 }
 
-impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
-    /// Computes a state from all intact copies. It applies the WAL up to the commit index or, with `takes_uncommitted`,
-    /// to the end.
+impl<'a, D: Disk, R: Remains, S: Store> Salvage<'a, D, R, S> {
+    /// Reads the whole database, unless it is another cluster's.
+    pub fn new(member: Damaged<'a, D>, database: &'a R, evidence: &'a Evidence, scratch: Scratch<'a, S>) -> Self {
+        let checkpoint = database.checkpoint().and_then(Checkpoint::from_bytes);
+        let is_foreign = checkpoint.as_ref().is_some_and(|checkpoint| evidence.is_foreign(&checkpoint.meta, &member));
+
+        let copies = if is_foreign { Copies::default() } else { Copies::find(database) };
+        let base = checkpoint.filter(|_| !is_foreign).map(|checkpoint| {
+            let selection = Selection::of(&checkpoint, &copies);
+            (checkpoint.meta, selection)
+        });
+        Self { member, database, evidence, scratch, copies, base }
+    }
+
+    /// The state of the checkpoint, if all its records are intact.
     ///
     /// # Errors
     ///
-    /// Any error of the scratch disk or the scratch store.
-    pub fn partial(&mut self, takes_uncommitted: bool) -> Result<Partial, Fatal> {
-        // Gather as many records as possible. Unlike `complete`, this also accepts records that no checksum confirms.
-        self.search_files();
-        let mut losses = self.correct_wal();
-        let unconfirmed = self.correct_chunks();
-        let whole = self.newest()?;
-        self.replay_to_first_loss(whole.as_ref())?;
-        losses.extend(self.fill_gaps(unconfirmed)?);
+    /// Any error of the scratch store.
+    pub fn checkpoint(&self) -> Result<Option<(State, Catalog)>, Fatal> {
+        let whole = self.base.as_ref().filter(|(_, selection)| selection.is_whole(&self.copies));
+        whole.map(|(meta, selection)| self.load(meta.clone(), &selection.revisions)).transpose()
+    }
 
-        // Make a valid snapshot from the newest base and the records beyond it.
-        let Findings { copies, log } = self.findings();
-        let (meta, selection) = self.newest_base();
+    /// Computes a state from all that is intact. It applies the WAL up to the commit index or, with
+    /// `takes_uncommitted`, to the end.
+    ///
+    /// # Errors
+    ///
+    /// Any error of the scratch store.
+    pub fn partial(mut self, takes_uncommitted: bool) -> Result<Partial, Fatal> {
+        let log = Log::scan(self.member.disk, self.member.wal, BitFlips::Correct);
+        let losses = log.corrected.iter().map(|id| Loss::Correction(inspect::name(*id))).collect();
+
+        // Make a valid state from the checkpoint and the records beyond it.
+        let (meta, selection) = self.base.take().unwrap_or_else(|| (State::empty().to_meta(), Selection::default()));
         let mut draft = Draft::new(meta, selection, losses);
-        draft.drop_compacted(copies);
-        draft.add_newer_records(copies, log)?;
-        draft.make_valid(copies)?;
-        let manifest = self.write_snapshot(draft.meta, self.member.member_id, &draft.selection.revisions)?;
+        draft.drop_compacted(&self.copies);
+        draft.add_newer_records(&self.copies, &log)?;
+        draft.make_valid(&self.copies)?;
 
-        // Apply the entries that are left after that snapshot.
-        let (state, catalog) = self.load(Some(&manifest))?;
+        // Apply the entries that are left after it.
+        let (state, catalog) = self.load(draft.meta, &draft.selection.revisions)?;
         let mut partial = Partial { state, catalog, losses: draft.losses };
         let last = if takes_uncommitted { log.last } else { log.commit.min(log.last) };
-        self.replay_across_losses(&mut partial, last)?;
+        self.replay_across_losses(&log, &mut partial, last)?;
 
         // The entry that has set the cluster's id may be lost.
         if partial.state.cluster_id == 0 {
             partial.state.cluster_id = self.member.cluster_id;
         }
-
         if log.is_end_lost || self.evidence.may_lack_end(&partial.state, log.last) {
             partial.losses.push(Loss::End(partial.state.applied_index.max(log.last)));
         }
         Ok(partial)
     }
 
-    /// Reads the WAL again, and corrects single flipped bits. Returns a loss for each corrected segment.
-    fn correct_wal(&mut self) -> Vec<Loss> {
-        let log = Log::scan(self.member.disk, self.member.wal, BitFlips::Correct);
-        let losses = log.corrected.iter().map(|id| Loss::Correction(inspect::name(*id))).collect();
-        self.findings_mut().log = log;
-        losses
-    }
+    /// Replaces the content of the scratch store with the state `meta` and the records at `revisions`, which ascend.
+    fn load(&self, meta: StateMeta, revisions: &[Revision]) -> Result<(State, Catalog), Fatal> {
+        let store = self.scratch.store;
+        store.retain(&[])?;
 
-    /// Corrects single flipped bits in the member's chunks. If a chunk cannot be corrected, the records that precede
-    /// its damage are returned.
-    fn correct_chunks(&mut self) -> Vec<Entry> {
-        let Damaged { disk, snapshots, .. } = self.member;
-        self.findings_mut().copies.correct_chunks(disk, snapshots)
-    }
-
-    /// Fills the gaps of the newest base: first with `unconfirmed` records of damaged chunks, and then with records
-    /// that are inferred from the WAL. Returns a loss for each run of filled revisions, unless the base's checksums now
-    /// match and so confirm them.
-    fn fill_gaps(&mut self, unconfirmed: Vec<Entry>) -> Result<Vec<Loss>, Fatal> {
-        let mut filled = Vec::new();
-
-        let (_, selection) = self.newest_base();
-        for entry in unconfirmed {
-            let main = entry.revision.main;
-            if ranges_contain(&selection.gaps, main) {
-                self.findings_mut().copies.add_if_unknown(entry);
-                filled.push(main);
-            }
+        let mut filling = Filling::new(Sizes::default());
+        let mut reader = self.copies.reader();
+        for slice in revisions.chunks(SLICE_KEYS_MAX) {
+            let entries = slice.iter().map(|revision| reader.read(self.database, *revision));
+            filling.add(store, &entries.collect::<Result<Vec<_>, _>>()?)?;
         }
+        filling.commit(store, meta, None)?;
 
-        let (meta, selection) = self.newest_base();
-        let Findings { copies, log } = self.findings_mut();
-        filled.extend(inferred::fill(&selection.gaps, &meta, copies, log)?);
-
-        if filled.is_empty() || self.is_whole(&meta) {
-            return Ok(Vec::new());
-        }
-        filled.sort_unstable();
-        let runs = filled.chunk_by(|one, next| next - one <= 1);
-        Ok(runs.map(|run| Loss::Confirmation(run[0]..=run[run.len() - 1])).collect())
-    }
-
-    /// Whether the tally of a base with the state `meta` confirms all its records.
-    fn is_whole(&self, meta: &StateMeta) -> bool {
-        let copies = &self.findings().copies;
-        self.bases.iter().any(|base| base.meta == *meta && base.whole_revisions(copies).is_some())
-    }
-
-    /// The state and the records of the newest base, or the empty state.
-    fn newest_base(&self) -> (StateMeta, Selection) {
-        for base in self.bases.iter().rev() {
-            let selection = base.select(&self.findings().copies);
-
-            // Skip a checkpoint whose last records are lost. Replaying the WAL from an older base may recreate them.
-            let is_checkpoint = matches!(base.files, Files::Generations(_));
-            let lacks_end = selection.gaps.last().is_some_and(|gap| *gap.end() >= base.meta.revision);
-            if is_checkpoint && lacks_end {
-                continue;
-            }
-            return (base.meta.clone(), selection);
-        }
-        (State::empty().to_meta(), Selection::default())
+        let (mut state, catalog) = restore::reload(store, Sizes::default())?;
+        state.init_voters(self.member.voters.iter().copied().map(MemberId));
+        Ok((state, catalog))
     }
 
     /// Applies all intact entries up to `last`. Adds losses for the missing entries, and for the entries that were
     /// applied to an incomplete state.
-    fn replay_across_losses(&self, partial: &mut Partial, last: Index) -> Result<(), Fatal> {
-        let Scratch { store, resident_bytes, .. } = self.scratch;
+    fn replay_across_losses(&self, log: &Log<'_, D>, partial: &mut Partial, last: Index) -> Result<(), Fatal> {
+        let Scratch { store, resident_bytes } = self.scratch;
 
         let mut doubtful: Option<DoubtfulEntries> = None;
-        self.findings().log.visit(partial.state.applied_index, last, |entries| {
+        log.visit(partial.state.applied_index, last, |entries| {
             let run_first = entries[0].index;
             let run_last = entries[entries.len() - 1].index;
             if partial.note_lost_entries(run_first - 1) {

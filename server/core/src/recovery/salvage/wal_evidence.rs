@@ -1,7 +1,7 @@
 //! Checks that the WAL is consistent with the member's other files, which were made from its entries.
 //!
 //! A WAL that was rolled back, or that comes from another cluster, is intact by all of its own checksums. Only the
-//! files that were made from its entries show the difference: checkpoints, manifests, chunks, and the records that were
+//! files that were made from its entries show the difference: checkpoints, manifests, and the records that were
 //! flushed after the last checkpoint. A starting member may delete or replace these files, so it checks them all first.
 //! An export runs the same checks.
 //!
@@ -21,8 +21,8 @@ use crate::command;
 use crate::disk::{self, Disk, join, own_files, sectors};
 use crate::outcome::Fatal;
 use crate::recovery::replay::{Tail, catch_up, replay};
+use crate::snapshot;
 use crate::snapshot::manifest::Manifest;
-use crate::snapshot::{self, carve, chunk};
 use crate::store::Store;
 use crate::store::carve::{Carved, Layout, Newest};
 use crate::store::catalog::Catalog;
@@ -30,6 +30,7 @@ use crate::store::checkpoint::Checkpoint;
 use crate::types::Index;
 use crate::types::entry::Entry;
 use crate::wal::{Recovered, inspect};
+use mechi_proto::mechipb::StateMeta;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
@@ -51,8 +52,6 @@ pub struct Evidence {
     /// A manifest whose ids show that it is another cluster's.
     foreign_snapshot: Option<String>,
     databases: Vec<Database>,
-    /// The newest revision in a *stray* chunk, which is one that no intact manifest lists; or 0.
-    stray_revision: i64,
     /// Whether the file `vouched` is damaged or missing.
     lacks_vouched: bool,
 }
@@ -97,14 +96,10 @@ impl Evidence {
         let Damaged { disk, snapshots: dir, .. } = *member;
         let names = unless_lost(disk.list(dir), dir)?.unwrap_or_default();
 
-        let mut listed_chunks = BTreeSet::new();
         for name in names.iter().filter(|name| own_files::is_manifest(name)) {
             let file = join(dir, name);
             let witness = match snapshot::read_manifest(disk, &file) {
-                Ok(manifest) => {
-                    listed_chunks.extend(manifest.chunks.iter().map(chunk::Chunk::name));
-                    self.witness_of(file, &manifest)
-                }
+                Ok(manifest) => self.witness_of(file, &manifest),
                 Err(Fatal::TooOld { .. }) => continue,
                 // The file name of a damaged manifest still tells its index.
                 Err(_) => {
@@ -116,15 +111,6 @@ impl Evidence {
             self.snapshots.push(witness);
         }
 
-        // The name of a chunk begins with its first revision, so the last stray name is that of the newest chunk.
-        if let Some(name) = names.iter().rfind(|name| own_files::is_chunk(name) && !listed_chunks.contains(*name)) {
-            let file = join(dir, name);
-            let (bytes, _) = unless_lost(disk::read_around_holes(disk, &file), &file)?.unwrap_or_default();
-            let carved = carve::decode_all(name, &bytes);
-            if carved.is_intact {
-                self.stray_revision = carved.entries.last().map_or(0, |entry| entry.revision.main);
-            }
-        }
         Ok(())
     }
 
@@ -186,7 +172,7 @@ impl Evidence {
             let detail = "it is damaged or missing, and the member was not stopped cleanly: the WAL may lack its end";
             return Err(Fatal::Corrupt { what: "WAL", file, offset: 0, detail: detail.into() });
         }
-        Ok(newest_revision(&databases).max(self.stray_revision))
+        Ok(newest_revision(&databases))
     }
 
     /// Checks that the snapshots and the databases with this member's cluster id belong to the same cluster. Unlike
@@ -266,10 +252,9 @@ impl Evidence {
         wal: Recovered,
         resident_bytes: u64,
     ) -> Result<Tail, Fatal> {
-        let database_revision = newest_revision(&self.own_databases(disk, &wal)?);
+        let wanted = newest_revision(&self.own_databases(disk, &wal)?);
         let tail = catch_up(state, store, catalog, disk, wal, resident_bytes)?;
 
-        let wanted = database_revision.max(self.own_stray_revision(state));
         for entry in &tail.entries {
             if state.mvcc.revision() < wanted && entry.index > state.applied_index {
                 replay(state, store, catalog, std::slice::from_ref(entry), entry.index, resident_bytes)?;
@@ -278,26 +263,26 @@ impl Evidence {
 
         let revision = state.mvcc.revision();
         if revision < wanted {
-            let file = if wanted == database_revision { "the database" } else { "a chunk" };
-            return Err(rolled_back(format!("it ends at revision {revision}, but {file} has revision {wanted}")));
+            return Err(rolled_back(format!("it ends at revision {revision}, but the database has revision {wanted}")));
         }
         Ok(tail)
+    }
+
+    /// Whether the checkpoint with the state `meta` belongs to another cluster than the `member`.
+    ///
+    /// The ids also differ after `mechi recover`, which appends an entry that changes the cluster's id. If the WAL has
+    /// that entry, the checkpoint may be from before it.
+    pub fn is_foreign(&self, meta: &StateMeta, member: &Damaged<'_, impl Disk>) -> bool {
+        let are_ids_known = member.cluster_id != 0 && meta.cluster_id != 0;
+        are_ids_known && meta.cluster_id != member.cluster_id && has_recovery(member).is_ok_and(|is_found| !is_found)
     }
 
     /// Whether a `state` that was salvaged from a WAL with this `last` entry may lack later entries.
     pub(super) fn may_lack_end(&self, state: &State, last: Index) -> bool {
         let databases: Vec<&Database> = self.databases.iter().collect();
-        let has_later_revision =
-            newest_revision(&databases).max(self.own_stray_revision(state)) > state.mvcc.revision();
+        let has_later_revision = newest_revision(&databases) > state.mvcc.revision();
         let has_later_entry = self.witnesses(&databases).any(|witness| witness.index > last);
         self.lacks_vouched || has_later_revision || has_later_entry
-    }
-
-    /// The revision of the stray chunk. Returns 0 if the member has ever had a peer, because the chunk may then belong
-    /// to a snapshot that the peer was sending.
-    fn own_stray_revision(&self, state: &State) -> i64 {
-        let is_alone = state.members.keys().eq([&self.member_id]);
-        if is_alone && state.members_removed.is_empty() { self.stray_revision } else { 0 }
     }
 
     /// The databases that may belong to this member. A database with a different cluster id is included only if its

@@ -91,11 +91,7 @@ pub(super) fn rolled_back(detail: String) -> Fatal {
 
 /// The error for two files of different clusters.
 pub(super) fn founded_apart(one: &str, other: &str) -> Fatal {
-    let detail = format!(
-        "{one} and {other} are of two clusters that were founded apart: put this member's own files back. If you know \
-         that only the database is another's, move member/store-v3 out of the data directory"
-    );
-    corrupt(detail)
+    corrupt(format!("{one} and {other} are of two clusters that were founded apart: put this member's own files back"))
 }
 
 fn corrupt(detail: String) -> Fatal {

@@ -6,9 +6,8 @@ mod unused_stores;
 pub use super::unique_id::{machine_boot, unique_name};
 pub use crate::storage::layout::STORE_DIR;
 pub use etcd_leftovers::{UNFINISHED, has_etcd_wal, is_own, refuse_foreign};
-pub use unused_stores::{
-    aside, diverged, keep_diverged, remove_aside, remove_diverged, return_foreign, set_aside, set_stores_aside, stores,
-};
+pub use unused_stores::{aside, remove_aside, return_foreign, stores};
+pub(super) use unused_stores::{move_into_place, set_stores_aside};
 
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};

@@ -1,8 +1,8 @@
 //! Takes a database's folder out of use, and removes it later.
 //!
-//! Deleting the folder at once would be unsafe: a crash could leave half a database, and a salvage may still need its
-//! records. So the folder is first renamed, which is atomic. If other programs have put files into the folder, these
-//! are then moved back to their original paths.
+//! Deleting the folder at once would be unsafe: a crash could leave half a database, and its replacement may not be
+//! complete yet. So the folder is first renamed, which is atomic. If other programs have put files into the folder,
+//! these are then moved back to their original paths.
 
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
@@ -10,39 +10,59 @@ use crate::storage::layout::MEMBER_DIR;
 use anyhow::{Context, Result};
 use mechi_core::disk::Disk;
 use mechi_core::disk::own_files::{self, Folder};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 /// The name prefix of a database folder that is no longer in use.
 const ASIDE_PREFIX: &str = "aside-";
-
-/// The name prefix of a database folder that is kept for inspection, because its content differed from that of the
-/// majority. The rest of the name is the log index at which it differed.
-const DIVERGED_PREFIX: &str = "evidence-";
 
 /// Lists the folders of databases, of any release.
 pub fn stores(member: &Path) -> Result<Vec<PathBuf>> {
     entries(member, own_files::is_database)
 }
 
-/// Lists the folders that [`set_aside`] renamed.
+/// Lists the folders that were set aside.
 pub fn aside(member: &Path) -> Result<Vec<PathBuf>> {
     entries(member, own_files::is_aside)
 }
 
-/// Sets every database of a stopped member aside, so that the next start rebuilds it from snapshot and WAL.
-pub fn set_stores_aside(data_dir: &Path) -> Result<()> {
-    let disk = RealDisk::new(data_dir);
-    for store in stores(&disk.resolve(MEMBER_DIR))? {
-        set_aside(&disk, &store)?;
+/// Sets every database of a stopped member aside, except that in `kept`. Only a start or a repair may do this, once it
+/// has a whole replacement. A folder that has none of Mechi's files stays.
+pub(in crate::storage::recovery) fn set_stores_aside(disk: &RealDisk, kept: Option<&Path>) -> Result<()> {
+    let is_unused = |store: &Path| {
+        let names = RealDisk::new(store).list("");
+        names.is_ok_and(|names| !names.iter().any(|name| Folder::Database.owns(name)))
+    };
+
+    let stores = stores(&disk.resolve(MEMBER_DIR))?;
+    let mut others = stores.iter().filter(|store| Some(store.as_path()) != kept && !is_unused(store));
+    others.try_for_each(|store| set_aside(disk, store))
+}
+
+/// Renames a store's folder so that it is never opened again; durable when it returns.
+fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
+    let renamed = rename_aside(disk, folder)?;
+    return_foreign(Folder::Database, &renamed, folder);
+    Ok(())
+}
+
+/// Renames the database `from` to `to`, durably. What is at `to` is set aside, and other programs' files keep their
+/// paths.
+pub(in crate::storage::recovery) fn move_into_place(disk: &RealDisk, from: &Path, to: &Path) -> Result<()> {
+    let displaced = if super::is_there(to)? { Some(rename_aside(disk, to)?) } else { None };
+    fs::rename(from, to).with_context(|| format!("move {} to {}", from.display(), to.display()))?;
+    disk.sync_dir(MEMBER_DIR).context("sync member")?;
+
+    return_foreign(Folder::Database, to, from);
+    if let Some(displaced) = displaced {
+        return_foreign(Folder::Database, &displaced, to);
     }
     Ok(())
 }
 
-/// Renames a store's folder so that it is never opened again; durable when it returns.
-pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
+/// Gives a database a name under which it will be deleted, and returns that path.
+fn rename_aside(disk: &RealDisk, folder: &Path) -> Result<PathBuf> {
     let name = folder.file_name().and_then(|name| name.to_str());
     assert!(name.is_some_and(own_files::is_database), "only a database is set aside, since it will be deleted");
 
@@ -55,9 +75,7 @@ pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
     fs::rename(folder, &to).with_context(|| format!("set {} aside", folder.display()))?;
     failpoint!("rebuild_after_swap");
     disk.sync_dir(MEMBER_DIR).context("sync member")?;
-
-    return_foreign(Folder::Database, &to, folder);
-    Ok(())
+    Ok(to)
 }
 
 /// Moves other programs' files from a `renamed` folder back to its `former` path. `folder` is the kind of folder, which
@@ -87,50 +105,9 @@ pub fn return_foreign(folder: Folder, renamed: &Path, former: &Path) {
     }
 }
 
-/// Removes the stores that [`set_aside`] renamed; returns the bytes that were freed.
+/// Removes the stores that were set aside; returns the bytes that were freed.
 pub fn remove_aside(member: &Path) -> u64 {
     own_files::remove_all(&RealDisk::new(member), Folder::Member, "", own_files::is_aside).bytes
-}
-
-/// Lists the stores that [`keep_diverged`] kept, with their age.
-pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
-    let mut found = Vec::new();
-    for path in entries(member, own_files::is_diverged)? {
-        let changed = fs::metadata(&path).and_then(|metadata| metadata.modified());
-        let changed = changed.with_context(|| format!("stat {}", path.display()))?;
-        found.push((path, changed.elapsed().unwrap_or_default()));
-    }
-    Ok(found)
-}
-
-/// Sets the database aside for inspection, after its state differed from the majority's at `index`. Deletes any
-/// database that was kept for an earlier divergence.
-///
-/// Returns its new path once that is durable; `None` if there is no store.
-pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
-    remove_diverged(member);
-    let Some(store) = stores(member)?.pop() else { return Ok(None) };
-
-    let to = member.join(format!("{DIVERGED_PREFIX}{index}"));
-    fs::rename(&store, &to).with_context(|| format!("set {} aside", store.display()))?;
-    return_foreign(Folder::Database, &to, &store);
-
-    // The age of a kept database is measured from its folder's modification time, which a rename does not update.
-    let dated = File::open(&to).and_then(|folder| folder.set_modified(SystemTime::now()));
-    dated.with_context(|| format!("date {}", to.display()))?;
-
-    sync_dir(member)?;
-    Ok(Some(to))
-}
-
-/// Removes the store that [`keep_diverged`] kept; returns the bytes that were freed.
-pub fn remove_diverged(member: &Path) -> u64 {
-    own_files::remove_all(&RealDisk::new(member), Folder::Member, "", own_files::is_diverged).bytes
-}
-
-fn sync_dir(dir: &Path) -> Result<()> {
-    let synced = File::open(dir).and_then(|dir| dir.sync_all());
-    synced.with_context(|| format!("sync {}", dir.display()))
 }
 
 /// Lists the paths in `dir` whose names satisfy `is_chosen`, sorted by name.
@@ -156,8 +133,8 @@ mod tests {
 
         set_aside(&disk, &store).unwrap();
         assert_eq!(remove_aside(&disk.resolve("member")), 100);
-        assert_eq!(disk.list("member").unwrap(), ["store-v3"]);
+        assert_eq!(disk.list("member").unwrap(), ["store-v5"]);
         assert_eq!(disk.list(STORE_DIR).unwrap(), ["00000001", "notes"]);
-        assert_eq!(disk.list("member/store-v3/00000001").unwrap(), ["db.copy"]);
+        assert_eq!(disk.list("member/store-v5/00000001").unwrap(), ["db.copy"]);
     }
 }

@@ -59,7 +59,7 @@ fn mix(number: u64) -> u64 {
 }
 
 fn open(dir: &Path) -> SledStore {
-    SledStore::new(RealDisk::new(dir), "store", "none")
+    SledStore::new(RealDisk::new(dir), "store")
 }
 
 fn verdict(store: &SledStore) -> Option<Checked> {

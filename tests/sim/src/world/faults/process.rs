@@ -39,7 +39,6 @@ impl World {
 
         let machine = &mut self.node_mut(member).machine;
         machine.store = Some(Rc::new(store));
-        machine.is_store_tampered = true;
     }
 
     pub(super) fn inject_power_cut_everywhere(&mut self, fault: &mut Injection) -> Checked {

@@ -6,11 +6,9 @@ use super::program::Program;
 use super::run::Run;
 use super::view::{View, expected_views};
 use crate::images::{Coverage, halted_at, sample_crashes};
-use mechi_sim::tested_core::disk;
 use mechi_sim::tested_core::disk::crash_images::{Numbers, power_cuts, torn_power_cut};
 use mechi_sim::tested_core::disk::sim::{Fate, SimDisk};
-use mechi_sim::tested_core::snapshot::{self, chunk::Chunk};
-use mechi_sim::tested_core::store::{in_memory::MemStore, reader::Stored};
+use mechi_sim::tested_core::store::reader::Stored;
 use mechi_sim::tested_core::types::Index;
 
 /// Images per stop: every subset of the unsynced writes up to this number, otherwise as many samples.
@@ -46,7 +44,7 @@ pub(crate) fn check_program(program: &Program, coverage: &mut Coverage) -> Resul
         // A check opens its image, and thereby changes it.
         let unopened = new_images.first().map(SimDisk::fork);
         for image in &new_images {
-            checker.check_image(image, run.store.clone()).map_err(|why| describe("power cut", why))?;
+            checker.check_image(image).map_err(|why| describe("power cut", why))?;
         }
 
         if stop.is_multiple_of(STOPS_PER_INTERRUPTED_RECOVERY)
@@ -60,23 +58,6 @@ pub(crate) fn check_program(program: &Program, coverage: &mut Coverage) -> Resul
     Ok(())
 }
 
-/// Damages each file of the newest snapshot in turn, except those that the older snapshot shares.
-pub(crate) fn check_damaged_snapshot(program: &Program) -> Result<(), String> {
-    let run = Run::to_end(program)?;
-    let checker = Checker { run: &run, expected: &expected_views(&run.entries) };
-
-    let (manifests, _) = snapshot::list(&run.disk, "snap").map_err(|fatal| fatal.to_string())?;
-    let [older, newest] = &manifests[..] else { return Err(format!("{} snapshots", manifests.len())) };
-    let unshared_chunks = newest.chunks.iter().filter(|chunk| !older.chunks.contains(chunk));
-
-    for name in unshared_chunks.map(Chunk::name).chain([newest.name()]) {
-        let image = run.disk.fork();
-        image.damage(&disk::join("snap", &name), 32, b"damage");
-        checker.check_image(&image, MemStore::default()).map_err(|why| format!("{name} damaged: {why}"))?;
-    }
-    Ok(())
-}
-
 /// Checks the restarts after one stop of a program.
 struct Checker<'a> {
     run: &'a Run,
@@ -85,26 +66,23 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// After a kill, the next process reads the page cache, with its database or without. Everything that it has read
+    /// After a kill, the next process reads the page cache. Everything that it has read
     /// must survive a power cut, even after it has trimmed its WAL as far as it can.
     fn check_kill(&self, numbers: &mut Numbers) -> Result<(), String> {
-        for store in [self.run.store.clone(), MemStore::default()] {
-            let disk = self.run.disk.fork();
-            let mut successor = self.restart(&disk, store)?;
-            successor.wal.trim(Index::MAX).map_err(|fatal| fatal.to_string())?;
+        let disk = self.run.disk.fork();
+        let mut successor = self.restart(&disk)?;
+        successor.wal.trim(Index::MAX).map_err(|fatal| fatal.to_string())?;
 
-            let images =
-                [disk.power_cut(|_| Fate::Lost), torn_power_cut(&disk, numbers), disk.power_cut(|_| Fate::Applied)];
-            for image in images {
-                let after_cut = self
-                    .restart(&image, MemStore::default())
-                    .map_err(|why| format!("its successor was killed by a power cut: {why}"))?;
-                if !follows(&after_cut, &successor) {
-                    return Err(format!(
-                        "its successor was at index {}, and after a power cut {} was left",
-                        successor.state.applied_index, after_cut.state.applied_index
-                    ));
-                }
+        let images =
+            [disk.power_cut(|_| Fate::Lost), torn_power_cut(&disk, numbers), disk.power_cut(|_| Fate::Applied)];
+        for image in images {
+            let after_cut =
+                self.restart(&image).map_err(|why| format!("its successor was killed by a power cut: {why}"))?;
+            if !follows(&after_cut, &successor) {
+                return Err(format!(
+                    "its successor was at index {}, and after a power cut {} was left",
+                    successor.state.applied_index, after_cut.state.applied_index
+                ));
             }
         }
         Ok(())
@@ -118,16 +96,16 @@ impl Checker<'_> {
         coverage: &mut Coverage,
     ) -> Result<(), String> {
         let whole = image.fork();
-        self.restart(&whole, MemStore::default())?;
+        self.restart(&whole)?;
 
         for stop in 0..=whole.operations() {
             let disk = image.fork();
             // Only the files that this recovery leaves matter.
-            let _ = halted_at(&disk, stop, || Process::open(&disk, &mut MemStore::default()));
+            let _ = halted_at(&disk, stop, || Process::open(&disk, &mut self.run.store.clone()));
 
             for image in sample_crashes(&disk, numbers) {
                 if coverage.add("during recovery", &image, self.run.promise()) {
-                    self.check_image(&image, MemStore::default()).map_err(|why| format!("stopped at {stop}: {why}"))?;
+                    self.check_image(&image).map_err(|why| format!("stopped at {stop}: {why}"))?;
                 }
             }
         }
@@ -135,10 +113,10 @@ impl Checker<'_> {
     }
 
     /// Restarts from an image, cuts the power again, and restarts once more.
-    fn check_image(&self, image: &SimDisk, store: MemStore) -> Result<(), String> {
-        let first = self.restart(image, store)?;
+    fn check_image(&self, image: &SimDisk) -> Result<(), String> {
+        let first = self.restart(image)?;
         let after_cut = image.power_cut(|_| Fate::Lost);
-        let second = self.restart(&after_cut, MemStore::default()).map_err(|why| format!("second cut: {why}"))?;
+        let second = self.restart(&after_cut).map_err(|why| format!("second cut: {why}"))?;
 
         if !follows(&second, &first) {
             return Err(format!(
@@ -150,7 +128,9 @@ impl Checker<'_> {
     }
 
     /// Opens a member, and compares its whole state with the expected one at its index.
-    fn restart(&self, disk: &SimDisk, mut store: MemStore) -> Result<Process, String> {
+    fn restart(&self, disk: &SimDisk) -> Result<Process, String> {
+        // A start writes no checkpoint, so every restart finds the same one.
+        let mut store = self.run.store.clone();
         let process = Process::open(disk, &mut store).map_err(|fatal| fatal.to_string())?;
         if process.boot <= self.run.boot {
             return Err(format!("boot {} was given again", process.boot));

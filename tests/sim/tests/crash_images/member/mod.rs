@@ -6,5 +6,5 @@ mod view;
 mod run;
 mod check;
 
-pub(crate) use check::{check_damaged_snapshot, check_program};
+pub(crate) use check::check_program;
 pub(crate) use program::Program;

@@ -7,18 +7,16 @@ use mechi_sim::tested_core::disk::{self, Disk};
 use mechi_sim::tested_core::flush::flush_all;
 use mechi_sim::tested_core::limits::SLICE_KEYS_MAX;
 use mechi_sim::tested_core::outcome::Fatal;
-use mechi_sim::tested_core::recovery::replay::{Base, catch_up, open_base};
+use mechi_sim::tested_core::recovery::replay::{catch_up, check_continues};
 use mechi_sim::tested_core::recovery::restore;
-use mechi_sim::tested_core::snapshot::{self, manifest::Manifest};
 use mechi_sim::tested_core::store::catalog::{Catalog, Sizes};
 use mechi_sim::tested_core::store::checkpoint::Checkpoint;
 use mechi_sim::tested_core::store::in_memory::MemStore;
 use mechi_sim::tested_core::store::reader::Stored;
-use mechi_sim::tested_core::store::usable_checkpoint;
 use mechi_sim::tested_core::types::MemberId;
 use mechi_sim::tested_core::types::entry::{Entry, HardState};
 use mechi_sim::tested_core::wal::record::Record;
-use mechi_sim::tested_core::wal::{Error, Wal, WalOptions};
+use mechi_sim::tested_core::wal::{Error, Recovered, Wal, WalOptions};
 
 /// The cluster's first voters. Only the first one runs, and every durable entry counts as committed.
 pub(super) const FOUNDERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
@@ -39,8 +37,6 @@ pub(super) struct Process {
     pub(super) state: State,
     pub(super) catalog: Catalog,
     pub(super) boot: u64,
-    /// The snapshots, oldest first.
-    pub(super) snapshots: Vec<Manifest>,
     pub(super) hard_state: HardState,
     /// The entries that are appended, and not applied yet.
     pending: Vec<Entry>,
@@ -49,9 +45,7 @@ pub(super) struct Process {
 impl Process {
     /// Opens a data directory. `store` is the database that the last process left, and afterwards the one in use.
     pub(super) fn open(disk: &SimDisk, store: &mut MemStore) -> Result<Self, Fatal> {
-        for path in ["wal", "snap"] {
-            disk::ensure_dir(disk, path).map_err(disk::fatal("create"))?;
-        }
+        disk::ensure_dir(disk, "wal").map_err(disk::fatal("create"))?;
         let has_identity = disk.open(IDENTITY).is_ok();
         if has_identity && disk.list("wal").map_err(disk::fatal("list"))?.is_empty() {
             return Err(Fatal::Bug("an identity without a log".into()));
@@ -59,19 +53,25 @@ impl Process {
 
         *store = store.crashed();
         let checkpoint = Checkpoint::load(store)?;
-        let checkpoint_index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.meta.applied_index);
-        let base = open_base(disk, "wal", "snap", OPTIONS, checkpoint_index)?;
+        let last_entry = checkpoint.as_ref().and_then(Checkpoint::last_entry);
+        let (found, recovered) = Wal::find(disk, "wal", OPTIONS, last_entry)?;
+        check_continues(&recovered, last_entry.unwrap_or_default().0)?;
+        let wal = Wal::open_found(disk.clone(), found)?;
         if !has_identity {
-            write_identity(disk, &base)?;
+            write_identity(disk, &recovered)?;
         }
 
-        let (mut state, mut catalog) = load_state(disk, store, checkpoint, &base)?;
+        let (mut state, mut catalog) = match checkpoint {
+            Some(checkpoint) => restore::restore(store, checkpoint, SIZES)?,
+            None => {
+                *store = MemStore::default();
+                (State::empty(), Catalog::new(SIZES))
+            }
+        };
         state.init_voters(FOUNDERS);
-        let (mut snapshots, _) = snapshot::list(disk, "snap")?;
-        snapshots.retain(|manifest| manifest.index() <= base.snapshot_index());
 
-        let boot = base.recovered.boot;
-        let tail = catch_up(&mut state, store, &mut catalog, disk, base.recovered, 0)?;
+        let boot = wal.boot();
+        let tail = catch_up(&mut state, store, &mut catalog, disk, recovered, 0)?;
         let applied = state.applied_index;
         let commit = tail.hard_state.commit;
         if applied > commit {
@@ -80,7 +80,7 @@ impl Process {
         }
 
         let pending = tail.entries.into_iter().filter(|entry| entry.index > commit).collect();
-        let mut process = Self { wal: base.wal, state, catalog, boot, snapshots, hard_state: tail.hard_state, pending };
+        let mut process = Self { wal, state, catalog, boot, hard_state: tail.hard_state, pending };
         process.apply_pending(store)?;
         Ok(process)
     }
@@ -123,33 +123,11 @@ impl Process {
     }
 }
 
-fn write_identity(disk: &SimDisk, base: &Base<SimDisk>) -> Result<(), Fatal> {
-    let wal = &base.recovered;
-    let has_data = wal.first_index <= wal.last_index || wal.hard_state.term > 0 || base.snapshot.is_some();
+fn write_identity(disk: &SimDisk, wal: &Recovered) -> Result<(), Fatal> {
+    let has_data = wal.first_index <= wal.last_index || wal.hard_state.term > 0;
     if has_data {
         return Err(Fatal::Bug("data without an identity".into()));
     }
 
     disk::write_atomic(disk, IDENTITY, b"member 1").map_err(disk::fatal("write identity"))
-}
-
-/// Loads the state from the checkpoint if that fits the WAL, and otherwise from the snapshot into a new database.
-fn load_state(
-    disk: &SimDisk,
-    store: &mut MemStore,
-    checkpoint: Option<Checkpoint>,
-    base: &Base<SimDisk>,
-) -> Result<(State, Catalog), Fatal> {
-    if let Some(checkpoint) = checkpoint
-        && usable_checkpoint::check(&checkpoint.meta, &base.recovered, base.snapshot_index()).is_ok()
-    {
-        return restore::restore(store, checkpoint, SIZES);
-    }
-
-    base.check_no_gap()?;
-    *store = MemStore::default();
-    match &base.snapshot {
-        Some(manifest) => restore::rebuild(store, disk, "snap", manifest, SIZES),
-        None => Ok((State::empty(), Catalog::new(SIZES))),
-    }
 }

@@ -27,10 +27,10 @@ pub(super) enum Step {
     Sweep,
     /// Evicts all values from memory.
     Evict,
-    /// Makes a snapshot, keeps the newest `keep` ones, and trims the WAL.
-    Snapshot { keep: usize },
+    /// Makes a checkpoint, records it in the WAL, and trims that.
+    Trim { writes_meanwhile: bool },
     /// Kills the process, and starts the next one.
-    Kill { keeps_store: bool },
+    Kill,
     /// Shuts the process down cleanly, and starts the next one.
     Close,
 }
@@ -42,23 +42,22 @@ impl Program {
         Self { steps: (0..22).map(|_| random_step(&mut numbers)).collect(), seed }
     }
 
-    /// A program with `count` snapshots in quick succession, of which two are kept.
-    pub(crate) fn snapshots(seed: u64, count: usize) -> Self {
-        let round = [Step::Write(5), Step::Sync, Step::Sweep, Step::Snapshot { keep: 2 }];
+    /// A program with `count` checkpoints in quick succession.
+    pub(crate) fn checkpoints(seed: u64, count: usize) -> Self {
+        let round = [Step::Write(5), Step::Sync, Step::Sweep, Step::Trim { writes_meanwhile: true }];
         Self { steps: round.repeat(count), seed }
     }
 }
 
 fn random_step(numbers: &mut Numbers) -> Step {
     match numbers.below(20) {
-        0 => Step::Kill { keeps_store: true },
-        1 => Step::Kill { keeps_store: false },
+        0 | 1 => Step::Kill,
         2 => Step::Close,
         3 => Step::Checkpoint,
         4 => Step::Flush,
         5 | 6 => Step::Sweep,
         7 => Step::Evict,
-        8..=10 => Step::Snapshot { keep: 1 + numbers.below(2) as usize },
+        8..=10 => Step::Trim { writes_meanwhile: numbers.below(2) == 1 },
         11..=14 => Step::Sync,
         _ => Step::Write(1 + numbers.below(4)),
     }

@@ -5,20 +5,17 @@ use super::program::{Program, Step, random_request};
 use crate::images::Promise;
 use bytes::Bytes;
 use mechi_proto::mechipb::{Batch, Command};
+use mechi_sim::tested_core::command;
 use mechi_sim::tested_core::disk::crash_images::Numbers;
 use mechi_sim::tested_core::disk::sim::SimDisk;
 use mechi_sim::tested_core::flush::evict_all;
 use mechi_sim::tested_core::membership::{self, Author, ConfChange};
 use mechi_sim::tested_core::raft::encode_change;
-use mechi_sim::tested_core::snapshot::build::Builder;
-use mechi_sim::tested_core::snapshot::manifest::Manifest;
-use mechi_sim::tested_core::store::checkpoint::Checkpoint;
 use mechi_sim::tested_core::store::in_memory::MemStore;
 use mechi_sim::tested_core::types::Index;
 use mechi_sim::tested_core::types::entry::{Entry, EntryKind};
 use mechi_sim::tested_core::wal::Error;
 use mechi_sim::tested_core::wal::record::Record;
-use mechi_sim::tested_core::{command, snapshot};
 
 /// One in this many entries changes the membership.
 const ENTRIES_PER_MEMBERSHIP_CHANGE: u64 = 6;
@@ -85,12 +82,9 @@ impl Run {
                 Step::Flush => process.flush(&self.store)?,
                 Step::Sweep => process.sweep_and_merge(&self.store)?,
                 Step::Evict => evict_all(&mut process.state.mvcc, 0, &process.catalog, &self.store)?,
-                Step::Snapshot { keep } => self.snapshot(&mut process, keep)?,
-                Step::Kill { keeps_store } => {
+                Step::Trim { writes_meanwhile } => self.trim(&mut process, writes_meanwhile)?,
+                Step::Kill => {
                     drop(process);
-                    if !keeps_store {
-                        self.store = MemStore::default();
-                    }
                     process = self.start()?;
                 }
                 Step::Close => {
@@ -172,60 +166,20 @@ impl Run {
         process.wal.mark()
     }
 
-    /// Does the keeper's steps around a snapshot, in its order.
-    fn snapshot(&mut self, process: &mut Process, keep: usize) -> Result<(), Error> {
-        let Some(checkpoint) = process.checkpoint(&self.store)? else { return Ok(()) };
-        if checkpoint.meta.applied_index <= process.snapshots.last().map_or(0, Manifest::index) {
-            return Ok(());
+    /// Does the keeper's steps around a checkpoint, in its order.
+    fn trim(&mut self, process: &mut Process, writes_meanwhile: bool) -> Result<(), Error> {
+        let checkpoint = process.checkpoint(&self.store)?;
+        let Some((index, term)) = checkpoint.and_then(|checkpoint| checkpoint.last_entry()) else { return Ok(()) };
+        if writes_meanwhile {
+            self.write(process, 1)?;
         }
 
-        let writes_meanwhile = keep == 2;
-        let manifest = self.build_snapshot(process, checkpoint, writes_meanwhile)?;
-        let record = Record::Snapshot { index: manifest.index(), term: manifest.term() };
-        process.snapshots.push(manifest);
-
-        self.activity = "garbage";
-        let surplus = process.snapshots.len().saturating_sub(keep);
-        process.snapshots.drain(..surplus);
-        snapshot::collect_garbage(&self.disk, "snap", &Vec::from_iter(&process.snapshots))?;
-
-        self.activity = "snapshot";
-        process.wal.append(&[record])?;
+        self.activity = "checkpoint";
+        process.wal.append(&[Record::Snapshot { index, term }])?;
         self.sync(process)?;
 
         self.activity = "trim";
-        process.wal.trim(process.snapshots[0].index())?;
+        process.wal.trim(index)?;
         Ok(())
-    }
-
-    fn build_snapshot(
-        &mut self,
-        process: &mut Process,
-        checkpoint: Checkpoint,
-        writes_meanwhile: bool,
-    ) -> Result<Manifest, Error> {
-        self.activity = "snapshot";
-        let mut builder = Builder::of_checkpoint(self.disk.clone(), "snap", 1, checkpoint, process.snapshots.last());
-        let mut has_more = builder.step(&self.store).map_err(to_wal_error)?;
-
-        // The snapshot must not contain a write that is flushed while it is built.
-        if has_more && writes_meanwhile {
-            self.write(process, 1)?;
-            self.sync(process)?;
-            process.checkpoint(&self.store)?;
-            self.activity = "snapshot";
-        }
-
-        while has_more {
-            has_more = builder.step(&self.store).map_err(to_wal_error)?;
-        }
-        builder.finish().map_err(to_wal_error)
-    }
-}
-
-fn to_wal_error(error: snapshot::Error) -> Error {
-    match error {
-        snapshot::Error::Full(error) => Error::Full(error),
-        snapshot::Error::Fatal(fatal) => Error::Fatal(fatal),
     }
 }

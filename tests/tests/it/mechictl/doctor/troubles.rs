@@ -113,7 +113,10 @@ pub(super) const UNSTARTED_MEMBER: Trouble = Trouble {
 pub(super) const OLDER_MEMBER: Trouble = Trouble {
     cause: "versions",
     words: "different versions",
-    stage: |site| site.cluster.members[2].swap(&oracle::released_mechi().expect("the test has checked")),
+    stage: |site| {
+        let release = oracle::released_mechi().expect("the test has checked");
+        mechi_tests::released::go_back(&mut site.cluster.members[2], &release);
+    },
     end: |site, finding| {
         assert_advises(finding, "Finish the upgrade");
         site.cluster.members[2].swap(&oracle::mechi());

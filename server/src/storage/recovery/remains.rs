@@ -1,29 +1,17 @@
-//! Runs the core's salvage on a data directory, for a start that has found damage and for an export.
-//!
-//! The database, the snapshots and the WAL overlap, so their intact parts together may still contain all data. A
-//! *salvage* combines these parts into a new, complete snapshot. It only reads the original files, and works in a
-//! scratch folder.
+//! Reads the files of a data directory's databases as they are, for the checks of a start and for an export.
 
 use super::identity::Identity;
 use super::{folder, wal_tag};
 use crate::storage::disk::{RealDisk, unless_lost};
-use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR, SNAP_DIR, STORE_DIR, WAL_DIR, generation_name};
-use crate::storage::store::{LOG, Patches, Sealed, SledStore, checkpoint_files};
-use anyhow::Result;
-use mechi_core::disk::own_files::{self, Folder};
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, STORE_DIR_V3, WAL_DIR, generation_name};
+use crate::storage::store::{LOG, Patches, Sealed, checkpoint_files};
+use mechi_core::disk::own_files;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
-use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::recovery::salvage::{Damaged, Remains};
 use mechi_core::store::checkpoint::Checkpoint;
-use mechi_core::types::Index;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-
-/// The name of a snapshot folder that does not exist. A store normally replaces damaged records with copies from the
-/// snapshots, and this name turns that off.
-const NO_SNAPSHOTS: &str = "none";
 
 /// The files of a database, which are never opened for writing.
 pub struct DatabaseFiles {
@@ -49,7 +37,9 @@ impl DatabaseFiles {
             }
         }
 
-        databases.push(Self::read(data_dir.join(STORE_DIR))?);
+        for dir in [STORE_DIR_V3, STORE_DIR] {
+            databases.push(Self::read(data_dir.join(dir))?);
+        }
         Ok(databases)
     }
 
@@ -67,6 +57,11 @@ impl DatabaseFiles {
             (index, folder::bytes(&files.folder))
         };
         all.iter().max_by_key(rank).expect("there is at least one")
+    }
+
+    /// The database's folder.
+    pub fn folder(&self) -> &Path {
+        &self.folder
     }
 
     /// Opens a generation without sled; `None` if its log cannot be opened.
@@ -132,54 +127,4 @@ pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Re
         cluster_id: identity.cluster_id,
         voters: &identity.voters,
     })
-}
-
-/// Salvages a snapshot from which the WAL can be replayed, adds it to the data directory, and returns its index. The
-/// directory must be locked.
-///
-/// Returns `None`, and changes nothing, if the intact copies do not suffice.
-pub(super) fn add_snapshot(disk: &RealDisk, identity: &Identity, resident_bytes: u64) -> Result<Option<Index>> {
-    remove_scratch(disk);
-    let store = SledStore::new(disk.clone(), &join(SCRATCH_DIR, "store"), NO_SNAPSHOTS);
-    let added = salvage(disk, identity, &store, resident_bytes);
-
-    // A failed close does not matter, because the store's files are removed next.
-    let _ = store.close();
-    remove_scratch(disk);
-    added
-}
-
-fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_bytes: u64) -> Result<Option<Index>> {
-    let dir = &join(SCRATCH_DIR, "snap");
-    disk::ensure_dir(disk, SCRATCH_DIR)?;
-    disk::ensure_dir(disk, dir)?;
-
-    let databases = DatabaseFiles::all(disk.root())?;
-    let member = member_files(disk, identity)?;
-    let evidence = Evidence::read(&member, &databases, Reading::Confirmed)?;
-    let scratch = Scratch { disk, dir, store, resident_bytes };
-    let salvaged = Salvage::new(member, DatabaseFiles::fullest(&databases), &evidence, scratch).complete()?;
-    let Some(manifest) = salvaged else { return Ok(None) };
-
-    publish(disk, dir, &manifest)?;
-    Ok(Some(manifest.index()))
-}
-
-/// Moves a snapshot from `dir` to the member's snapshots.
-fn publish(disk: &RealDisk, dir: &str, manifest: &Manifest) -> io::Result<()> {
-    let move_file = |name: &str| fs::rename(disk.resolve(dir).join(name), disk.resolve(SNAP_DIR).join(name));
-
-    // The chunks become durable first, since a manifest must not exist without them.
-    for chunk in &manifest.chunks {
-        move_file(&chunk.name())?;
-    }
-    disk.sync_dir(SNAP_DIR)?;
-
-    move_file(&manifest.name())?;
-    disk.sync_dir(SNAP_DIR)
-}
-
-/// Removes the scratch folder, which a crash may also have left behind.
-pub(super) fn remove_scratch(disk: &RealDisk) {
-    own_files::remove(disk, Folder::Member, MEMBER_DIR, "salvage");
 }
