@@ -77,6 +77,11 @@ pub const QUOTAS: Released =
 pub const RESTORED: Released =
     Released { archive: "manifest-3-da9677c3.tar.xz", name: "restored", revision: 1_000_000_003, hash: 0 };
 
+/// A killed member of format 5, with compacted and deleted records. Its WAL is trimmed, and alone has the last
+/// revision.
+pub const CHECKPOINT: Released =
+    Released { archive: "format-5-e5043cb1.tar.xz", name: "checkpoint", revision: 19, hash: 403_091_299 };
+
 const THIRD: &str = "released-f07bdbdd.tar.xz";
 
 /// A directory of release 0.2.0, with authentication. The password of each user is its name.

@@ -27,7 +27,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "cut_at_first_bad_crc",
         "the log is cut at the first damage, wherever that is",
-        &[Simulator(5, "D2"), Damage("acknowledged up to")],
+        &[Simulator(6, "D2"), Damage("acknowledged up to")],
         &[
             instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "true"),
             // These bugs take everything that is read for durable.
@@ -77,13 +77,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(25, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(11, "D1"), Images("second open: corrupt WAL")],
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
         "pinned_generations_removed",
         "a checkpoint removes the generations from which a snapshot is being sent",
-        &[Simulator(0, "D8")],
+        &[Simulator(3, "D8")],
         &[instead(
             "store/catalog.rs",
             "self.earlier.retain(|checkpoint| checkpoint.strong_count() > 0);",
@@ -147,7 +147,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "dedupe_forgotten_at_open",
         "a restored state forgets which batches it has taken",
-        &[Simulator(2, "H1")],
+        &[Simulator(7, "H1")],
         &[instead("apply/state.rs", "Windows::from_meta(meta.windows)", "Windows::from_meta(Vec::new())")],
     ),
     // The order of effects.
@@ -189,7 +189,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "removed_member_counts",
         "a removed member counts towards the quorum",
-        &[Simulator(3, "raft and the replicated state agree on the configuration")],
+        &[Simulator(1, "raft and the replicated state agree on the configuration")],
         &[instead(
             "membership.rs",
             "after.voters.remove(&member);\n                    after.learners.remove(&member);",
@@ -211,14 +211,14 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
-        &[Simulator(8, "R7")],
+        &[Simulator(34, "R7")],
         &[instead("recovery/repair.rs", "checkpoint.index() >= barrier", "checkpoint.index() > 0")],
     ),
     // Forwarding and reading.
     mutant(
         "batch_applied_twice",
         "a batch that was sent twice is applied twice",
-        &[Simulator(0, "K1")],
+        &[Simulator(1, "K1")],
         &[instead("apply/dedupe.rs", "window.admit(number)", "window.admit(number); true")],
     ),
     mutant(
@@ -230,7 +230,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(426, "K3")],
+        &[Simulator(222, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -276,7 +276,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "lease_revoked_by_deposed_leader",
         "the lease end that an earlier leader proposed counts",
-        &[Simulator(34, "K1")],
+        &[Simulator(20, "K1")],
         &[
             instead("apply/lease.rs", "expiry.term == term", "true"),
             before("propose/mod.rs", "for command in self.own_commands.drain() {", "return;"),
@@ -308,7 +308,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "tombstone_dropped_at_compact_revision",
         "a deletion at the compact revision is forgotten",
-        &[Simulator(177, "W5")],
+        &[Simulator(14, "W5")],
         &[
             instead("mvcc/key_index.rs", "self.main < compact_revision", "self.main <= compact_revision"),
             always(
@@ -359,7 +359,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(39, "K1")],
+        &[Simulator(5, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -391,7 +391,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "avoider_keeps_leading",
         "a member that avoids leadership keeps the lead once it has won it",
-        &[Simulator(13, "V9")],
+        &[Simulator(25, "V9")],
         &[instead("raft/successor.rs", "self.transfer(ready[attempts as usize % ready.len()]);", "")],
     ),
     // The keeper.
@@ -404,7 +404,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(89, "V5")],
+        &[Simulator(134, "V5")],
         &[before(
             "keeper/flushing.rs",
             "self.lacks_room = !has_room;",
@@ -436,13 +436,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ballast_kept",
         "the keeper gets none of the ballast, so freeing space needs free space",
-        &[Simulator(14, "V10")],
+        &[Simulator(9, "V10")],
         &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
     ),
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(49, "V10")],
+        &[Simulator(54, "D7")],
         &[instead(
             "raft/disk_room.rs",
             "self.take_report(sender, Report::of(message))",

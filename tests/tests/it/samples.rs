@@ -6,7 +6,7 @@ use mechi_harness::command;
 use mechi_harness::fixtures::config;
 use mechi_harness::oracle;
 use mechi_harness::process::{Server, start_all};
-use mechi_tests::released::{ONE, PEER_URL, RESTORED, Released, TAKEN, THREE, v0_3_0, v0_4_0};
+use mechi_tests::released::{CHECKPOINT, ONE, PEER_URL, RESTORED, Released, TAKEN, THREE, v0_3_0, v0_4_0};
 
 /// The revision and hash of `one.db`.
 const SAVED: (i64, u32) = (38, 366_582_128);
@@ -63,13 +63,13 @@ async fn an_etcd_that_a_release_has_prepared_is_taken_over_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aged_members_of_0_4_0_open_whole() {
+async fn aged_members_of_0_4_0_and_of_format_5_open_whole() {
     let folder = tempfile::tempdir().expect("a folder");
     let wal = folder.path().join("wal");
     v0_4_0::AGED_WAL.unpack_item("aged-wal.log", &wal).expect("unpacks");
     let wal_flag = format!("--wal-dir={}", wal.display());
 
-    for (sample, flags) in [(v0_4_0::AGED, &[][..]), (v0_4_0::AGED_WAL, &[wal_flag.as_str()])] {
+    for (sample, flags) in [(v0_4_0::AGED, &[][..]), (v0_4_0::AGED_WAL, &[wal_flag.as_str()]), (CHECKPOINT, &[])] {
         let server = sample.member(flags).started();
         let client = Client::connect(config([server.endpoint()])).await.expect(sample.name);
 

@@ -66,7 +66,7 @@ fn the_last_release_refuses_a_migrated_directory_and_changes_nothing() {
 
     let before = files::walk(&server.data_dir(), files::content);
     server.program = Some(released);
-    server.refuses("newer");
+    server.refuses("its format 5 is not known");
     assert!(files::walk(&server.data_dir(), files::content) == before, "the refused start has changed files");
 }
 
