@@ -260,15 +260,17 @@ fn a_long_wal_on_a_tight_disk_is_freed_although_each_sweep_is_followed_by_anothe
 }
 
 #[test]
-fn a_disk_without_room_for_growth_takes_deletes_and_gets_its_wal_trimmed() {
+fn a_disk_without_room_for_growth_gets_its_wal_trimmed_and_then_takes_deletes() {
     let (member, mut keeper) = start(20 * MIB);
     member.log_bytes.set(40 * MIB);
     member.put();
     member.step(&mut keeper);
-    assert!(member.room.get().is_short && member.room.get().writable > 0);
+    assert!(member.room.get().is_short);
+    assert_eq!(member.room.get().writable, 0, "the checkpoint needs the room");
 
     member.run_seconds(&mut keeper, 3);
     assert_eq!(member.trimmed.get(), 1);
+    assert!(member.room.get().writable > 0);
 }
 
 #[test]
