@@ -142,6 +142,8 @@ pub(super) fn age(data_dir: &Path, rng: &mut Rng) -> Aged {
             30 => {
                 aged.was_closed |= member.end(rng.chance(50), &mut BTreeMap::new());
                 member = Member::open(&settings);
+                // An opening drops the entries up to the checkpoint.
+                aged.was_trimmed = true;
             }
             _ => {}
         }

@@ -26,6 +26,9 @@ use std::time::Duration;
 /// Stores that are judged at once. A refused member mostly waits for peers.
 const THREADS: usize = 6;
 
+/// Seeds in which a sector of the database stays unreadable after it is written again.
+const LASTING_BAD_SECTORS: [u64; 2] = [426, 440];
+
 const WAL: &str = "member/wal";
 const VOUCHED: &str = "member/wal/vouched";
 const DATABASE: &str = "member/store-v5";
@@ -34,7 +37,8 @@ const DATABASE: &str = "member/store-v5";
 fn no_start_and_no_export_takes_a_damaged_store_for_whole() {
     let home = tempfile::tempdir().expect("a folder");
     let library = shim::build(home.path()).expect("compiles");
-    let seeds = Mutex::new(size::seeds(18, 2_000));
+    let seeds =
+        Mutex::new(size::seeds(18, 2_000).chain(LASTING_BAD_SECTORS.into_iter().filter(|_| size::has_usual_seeds())));
     let next_seed = || seeds.lock().expect("no panic while locked").next();
 
     let violations = Mutex::new(Vec::new());

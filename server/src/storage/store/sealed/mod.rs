@@ -125,6 +125,16 @@ impl Sealed {
         }
         log.sync()?;
 
+        // A sector may stay bad. Then the patches and the old seal are the only copies of its bytes.
+        for (offset, shard) in &self.log.patches {
+            let mut found = vec![0; shard.len()];
+            log.uncache(*offset, shard.len() as u64);
+            read_exact_at(&log, &mut found, *offset)?;
+            if found[..] != shard[..] {
+                return Err(io::Error::other("the disk does not keep the healed bytes"));
+            }
+        }
+
         self.log.patches.clear();
         self.write_seal()
     }
