@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use std::process::ExitCode;
 
 const HELP: &str = "\
-Takes the data directory of a stopped member back to the format of Mechi 0.4.0, which refuses it otherwise. The disk needs
-room for a second copy of the data. If the command fails or is interrupted, this version still opens the directory, and
-the command can be repeated. A start with this version undoes it.
+Takes the data directory of a stopped member back to the format of Mechi 0.4.0, which refuses it otherwise. The disk
+needs room for a second copy of the data. If the command fails or is interrupted, this version still opens the
+directory, and the command can be repeated. A start with this version undoes it.
 
 Usage: mechi downgrade [flags of the member]
 
