@@ -92,15 +92,14 @@ impl Sled {
     /// Closes the database for good, and returns the places of its blocks. They can still be read by their offsets.
     pub(super) fn close(&self) -> io::Result<Vec<Block>> {
         self.flush()?;
-        drop(self.shared.db.lock().take());
+
+        // The lock is held to the end: whoever finds the database closed also finds every block by its offset.
+        let mut db = self.shared.db.lock();
+        drop(db.take());
         wait_until_closed(&self.shared.folder)?;
 
         self.shared.extents.follow_log()?;
         Ok(blocks_of(&self.shared.extents.all()))
-    }
-
-    fn db(&self) -> io::Result<sled::Db> {
-        self.db_if_open().ok_or_else(|| io::Error::other("the generation is closed"))
     }
 
     fn db_if_open(&self) -> Option<sled::Db> {
@@ -109,7 +108,7 @@ impl Sled {
 
     /// Appends blocks from number `first` on.
     pub(super) fn append(&self, first: u32, blocks: Vec<Vec<u8>>) -> io::Result<()> {
-        let db = self.db()?;
+        let db = self.db_if_open().ok_or_else(|| io::Error::other("the generation is closed"))?;
         for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
             let new_leaf = leaf + LEAVES_AHEAD;
             add_leaves(&db, new_leaf..new_leaf + 1)?;
@@ -124,10 +123,12 @@ impl Sled {
         blocks.map(leaf_of_block).all(|leaf| self.shared.extents.read(leaf, bytes))
     }
 
-    /// Reads blocks through sled. Fails if one is missing.
+    /// Reads blocks through sled, or by their offsets once that is closed. Fails if one is missing.
     pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<Vec<u8>> {
-        let db = self.db()?;
         let mut bytes = Vec::new();
+        let Some(db) = self.db_if_open() else {
+            return if self.read_by_offsets(blocks, &mut bytes) { Ok(bytes) } else { Err(ErrorKind::NotFound.into()) };
+        };
         for leaf in blocks.map(leaf_of_block) {
             let found = db.get(key(leaf))?.filter(|found| !found.is_empty()).ok_or(ErrorKind::NotFound)?;
             bytes.extend_from_slice(&found);
@@ -258,7 +259,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sled = filled(&dir.path().join("1"));
         let blocks = u64::from(BLOCKS) * BLOCK_BYTES_MAX as u64;
-        assert!(sled.db().unwrap().size_on_disk().unwrap() < blocks + blocks / 6);
+        assert!(sled.db_if_open().unwrap().size_on_disk().unwrap() < blocks + blocks / 6);
         assert_eq!(sled.read(7..9).unwrap(), [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
         assert!(sled.read(BLOCKS..BLOCKS + 1).is_err());
     }
@@ -318,6 +319,18 @@ mod tests {
         let sled = Sled::create(&dir.path().join("1")).unwrap();
         sled.append(0, vec![vec![7; 99]]).unwrap();
         assert_eq!((by_offset(&sled, 0), sled.read(0..1).unwrap()), (None, vec![7; 99]));
+    }
+
+    /// The reader has not found the block by its offset, and the generation is sealed before its call to sled runs.
+    #[test]
+    fn a_read_that_the_close_has_overtaken_finds_its_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let sled = Sled::create(&dir.path().join("1")).unwrap();
+        sled.append(0, vec![vec![7; 99], vec![8; 9]]).unwrap();
+        assert_eq!(by_offset(&sled, 0), None);
+        sled.close().unwrap();
+        assert_eq!(sled.read(0..2).unwrap(), [vec![7; 99], vec![8; 9]].concat());
+        assert!(sled.read(2..3).is_err());
     }
 
     #[test]
