@@ -3,6 +3,7 @@
 //!
 //! The disk is a small tmpfs in its own mount namespace, which needs no root.
 
+mod migration;
 mod seeded;
 
 use mechi_harness::process::Server;
