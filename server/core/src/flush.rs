@@ -82,9 +82,9 @@ impl Flush {
         (change_count > 0).then_some(entries)
     }
 
-    /// Writes the last frames, after the last slice. Returns the checkpoint to commit.
+    /// Writes the last run, after the last slice. Returns the checkpoint to commit.
     pub fn finish(self, catalog: &mut Catalog, store: &impl Store) -> Result<Option<Checkpoint>, Fatal> {
-        catalog.end_frames(store)?;
+        catalog.end_run(store)?;
         let Some(PlannedCheckpoint { meta, tally }) = self.checkpoint else { return Ok(None) };
         catalog.checkpoint(store, meta, tally).map(Some)
     }

@@ -236,7 +236,8 @@ pub const READ_TIMEOUT_MS: u64 = 5_000;
 /// one value at a time, so further ones are loaded under the lock.
 pub const PREFETCH_COMPARED_BYTES_MAX: u64 = 64 << 20;
 
-/// Frames that one step of a read decodes. This bounds how long the keeper waits for the lock on the catalog.
+/// Frames that one step of a read decodes; the run that crosses the bound is still read. This bounds how long the
+/// keeper waits for the lock on the catalog.
 pub const READ_STEP_FRAMES: usize = 256;
 
 // Leases.
@@ -327,7 +328,7 @@ pub const WATCH_MESSAGES_SPARE: usize = 4_096;
 /// whole.
 pub const WATCH_LOAD_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes of further values that such a load may fetch for the later events of watchers with `prev_kv`.
+/// Bytes of further values that such a load may fetch for the later events of its watchers.
 pub const WATCH_AHEAD_BYTES_MAX: usize = 16 << 20;
 
 /// Changes that are searched for those values; later changes wait for the next load.
@@ -419,7 +420,14 @@ pub const GENERATION_FRACTION: u64 = 32;
 /// member may have to replay an equal amount of WAL.
 pub const GENERATION_BYTES_MAX: u64 = 256 << 20;
 
-/// Bytes of records in one slice of a flush, a merge or a snapshot; the rest waits for the next slice.
+/// Bytes of records that the database sorts by key at once; the next record begins a new run. They are written under
+/// the lock on the catalog. Twice as many would shrink Kubernetes' objects by only another twentieth.
+pub const RUN_BYTES: usize = 2 << 20;
+
+/// Blocks that are passed to the store at once.
+pub const STORE_WRITE_BLOCKS: usize = 8;
+
+/// Bytes of records in one slice of a flush; the rest waits for the next slice.
 pub const STORE_SLICE_BYTES: usize = 256 << 10;
 
 /// The reference count of one record's bytes. Beyond this, the process panics, since an overflowing count would free

@@ -176,7 +176,7 @@ impl Kept {
     }
 }
 
-const SIZES: Sizes = Sizes { frame_bytes: 32 << 10, generation_bytes: 1 << 20 };
+const SIZES: Sizes = Sizes { frame_bytes: 32 << 10, run_bytes: 128 << 10, generation_bytes: 1 << 20 };
 
 /// Bytes that do not compress.
 fn value(key: u32, bytes: usize) -> Vec<u8> {

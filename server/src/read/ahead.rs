@@ -1,6 +1,6 @@
 //! Reads a long list ahead of its client, so that each frame of the store is decoded less often.
 //!
-//! A list is in key order, and the store in revision order. So the keys of one chunk lie in as many frames, and later
+//! The store is in key order only within each run. So the keys of one chunk may lie in as many frames, and later
 //! chunks need the same frames again. Once a list meets a value that is not in memory, it therefore loads the values of
 //! many chunks at once. It takes at most half of the memory that is free for this, and goes chunk by chunk without it.
 

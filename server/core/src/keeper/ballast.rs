@@ -91,11 +91,11 @@ impl<D: Disk> Keeper<D> {
         false
     }
 
-    /// Releases enough ballast to give the database its spare space, for a write that cannot wait for a probe. If the
-    /// ballast is too small for that, releases all of it.
-    pub(super) fn release_spare(&self, host: &impl Host) {
-        if self.fits_with_ballast(host, 0) {
-            self.release_ballast(host, 0);
+    /// Releases enough ballast for a write of `bytes` to the database that cannot wait for a probe. If the ballast is
+    /// too small for that, releases all of it.
+    pub(super) fn release_spare(&self, host: &impl Host, bytes: u64) {
+        if self.fits_with_ballast(host, bytes) {
+            self.release_ballast(host, bytes);
         } else {
             host.resize_ballast(0);
         }

@@ -151,10 +151,11 @@ impl<D: Disk> Keeper<D> {
 
         // If another program has taken the space, end the flush early. It cannot wait for space, because the sweep,
         // which helps to free space, cannot run during a flush.
-        let is_disk_full = host.free_space().data.is_some_and(|free| free < self.policy.store_spare_bytes / 2);
+        let bytes = database_bytes(host.catalog().unwritten_bytes());
+        let is_disk_full = host.free_space().data.is_some_and(|free| free < bytes + self.policy.store_spare_bytes / 2);
         if is_disk_full {
             flush.cut_short();
-            self.release_spare(host);
+            self.release_spare(host, bytes);
         }
 
         let began = host.now();

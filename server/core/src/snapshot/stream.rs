@@ -17,7 +17,7 @@ pub struct Stream<'a, S> {
     pub checkpoint: &'a Checkpoint,
     /// The store with its generations.
     pub store: &'a S,
-    /// Bytes of records at which a chunk ends.
+    /// Bytes of records after which a chunk ends with its run, so that the next chunk needs none of its frames.
     pub chunk_bytes: usize,
     /// Is called often, so that other threads can have the CPU.
     pub give_way: fn(),
@@ -39,12 +39,8 @@ impl<S: Store> Stream<'_, S> {
             && let Some(slice) = scan.next_slice(generations, self.store)?
         {
             (self.give_way)();
-            for entry in slice {
-                if bytes < self.chunk_bytes {
-                    bytes += entry.record.wire().len();
-                    entries.push(entry);
-                }
-            }
+            bytes += slice.iter().map(|entry| entry.record.wire().len()).sum::<usize>();
+            entries.extend(slice);
         }
 
         Ok((!entries.is_empty()).then(|| chunk::encode_with(entries, self.give_way)))

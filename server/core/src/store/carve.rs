@@ -8,7 +8,7 @@
 //! [`Carved`] collects all records, to salvage a damaged member. [`Newest`] finds only the newest record, with bounded
 //! memory, for the checks when a member starts.
 
-use super::entry::{Entry, Head, Stamps, decode_entries, decode_head};
+use super::entry::{Entry, Head, Stamps, decode_entries, decode_entry, decode_head};
 use super::frame::{self, HEADER_BYTES, Kind, Place};
 use super::generation::{Generation, records_in};
 use crate::disk::File;
@@ -102,7 +102,7 @@ impl Carved {
         } else {
             let raw = frame::unpack_unchecked(frame);
             let mut at = 0;
-            while let Some((head, next)) = decode_head(&raw, at) {
+            while let Some((head, _, next)) = decode_head(&raw, at) {
                 revisions.push(head.summary.revision);
                 self.heads.push(head);
                 at = next;
@@ -138,51 +138,32 @@ pub(crate) struct Newest {
 }
 
 impl Newest {
-    /// Searches the `file` of generation `id`, one window at a time. It decodes only the last frame of each kind.
+    /// Searches the `file` of generation `id`, one window at a time.
     pub(crate) fn find(id: u64, file: &impl File) -> io::Result<Self> {
         // The buffer is one block longer than a window, so that it contains all of a frame that begins in the window.
         let mut buffer = vec![0; EVIDENCE_WINDOW_BYTES + BLOCK_BYTES_MAX];
         let mut holes = Holes::default();
-        let mut search = LastFrames { id, ..LastFrames::default() };
+        let mut search = Search { id, next_block: 0, newest: Self::default() };
         let mut offset = 0;
         loop {
             let read_bytes = sectors::read_at(file, &mut buffer, offset, &mut holes)?;
             if read_bytes == 0 {
-                break;
+                return Ok(search.newest);
             }
             offset += search.search_window(&buffer[..read_bytes]) as u64;
         }
-
-        let mut newest = Self { has_searched_values: search.has_searched_values, ..Self::default() };
-        for frame in [search.values, search.keys].into_iter().flatten() {
-            let revision = frame.newest_revision();
-            if revision > newest.revision {
-                newest.revision = revision;
-                newest.frame = frame.bytes;
-            }
-        }
-        Ok(newest)
     }
 }
 
-/// A search for the intact frame of each kind with the highest block number.
-#[derive(Default)]
-struct LastFrames {
+/// A search for the newest record in the intact frames.
+struct Search {
     /// The generation.
     id: u64,
-    values: Option<FoundFrame>,
-    keys: Option<FoundFrame>,
     next_block: u32,
-    has_searched_values: bool,
+    newest: Newest,
 }
 
-struct FoundFrame {
-    kind: Kind,
-    block: u32,
-    bytes: Vec<u8>,
-}
-
-impl LastFrames {
+impl Search {
     /// Searches the frames that begin in the first window of `bytes`. Returns the offset at which to go on.
     fn search_window(&mut self, bytes: &[u8]) -> usize {
         let mut at = 0;
@@ -192,31 +173,35 @@ impl LastFrames {
         at
     }
 
-    /// If `bytes` begin with an intact frame of one block, notes that frame and returns its length.
+    /// If `bytes` begin with an intact frame of one block, notes its newest record and returns its length.
     fn take_frame(&mut self, bytes: &[u8]) -> Option<usize> {
         let (kind, length) = frame::sniff(bytes)?;
         let fits_one_block = length <= BLOCK_BYTES_MAX && length <= bytes.len();
         let block = if fits_one_block { find_block(kind, self.id, &bytes[..length], self.next_block) } else { None };
         let Some(block) = block else {
-            self.has_searched_values = true;
+            self.newest.has_searched_values = true;
             return None;
         };
 
-        let last = if kind == Kind::Values { &mut self.values } else { &mut self.keys };
-        if last.as_ref().is_none_or(|last| last.block < block) {
-            *last = Some(FoundFrame { kind, block, bytes: bytes[..length].to_vec() });
+        let revision = newest_in(kind, &bytes[..length]);
+        if revision > self.newest.revision {
+            (self.newest.revision, self.newest.frame) = (revision, bytes[..length].to_vec());
         }
         self.next_block = block.saturating_add(1);
         Some(length)
     }
 }
 
-impl FoundFrame {
-    fn newest_revision(&self) -> i64 {
-        let mut carved = Carved::default();
-        carved.add_intact(self.kind, self.block, &self.bytes);
-        carved.newest_revision()
-    }
+/// The highest main revision in an intact `frame`.
+fn newest_in(kind: Kind, frame: &[u8]) -> i64 {
+    let raw = frame::unpack_unchecked(frame);
+    let decode = |at| match kind {
+        Kind::Values => {
+            decode_entry(Revision::default(), &raw, at, Stamps::Included).map(|(it, next)| (it.revision, next))
+        }
+        _ => decode_head(&raw, at).map(|(head, _, next)| (head.summary.revision, next)),
+    };
+    std::iter::successors(decode(0), |(_, next)| decode(*next)).map(|(revision, _)| revision.main).max().unwrap_or(0)
 }
 
 /// One of the records that a checkpoint or a manifest counts.
@@ -236,11 +221,15 @@ impl Generation {
             numbers.map(|number| Slot { revision: None, is_live: !self.is_dead(number) }).collect();
         let Some(carved) = carved else { return slots };
 
-        for frame in self.values.iter().chain(&self.keys) {
-            let Some(revisions) = carved.get(&frame.blocks.start) else { continue };
-            if revisions.len() == frame.records.len() {
-                for (number, revision) in frame.records.clone().zip(revisions) {
-                    slots[number as usize].revision = Some(*revision);
+        // The frames of a run tell the revisions of its slots only together.
+        let runs = self.values.chunk_by(|one, next| one.records == next.records);
+        for frames in runs.chain(self.keys.chunks(1)) {
+            let intact = frames.iter().filter_map(|frame| carved.get(&frame.blocks.start));
+            let mut revisions: Vec<Revision> = intact.flatten().copied().collect();
+            revisions.sort_unstable();
+            if revisions.len() == frames[0].records.len() {
+                for (number, revision) in frames[0].records.clone().zip(revisions) {
+                    slots[number as usize].revision = Some(revision);
                 }
             }
         }

@@ -9,15 +9,16 @@
 use super::Store;
 use super::checkpoint::Checkpoint;
 use super::entry::{Entry, Head, Summary};
-use super::generation::{Frame, Generation, frame_of};
+use super::generation::{Generation, frame_of};
 use super::merge::Merge;
 use super::tally::Tally;
 use super::writer::Writer;
-use crate::limits::{BLOCK_BYTES_MAX, GENERATION_BYTES_MAX, GENERATION_BYTES_MIN, GENERATION_FRACTION};
+use crate::limits::{BLOCK_BYTES_MAX, GENERATION_BYTES_MAX, GENERATION_BYTES_MIN, GENERATION_FRACTION, RUN_BYTES};
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 /// Even a tiny block counts as 1/n of `frame_bytes` towards filling its generation. Many small flushes write few bytes,
@@ -32,13 +33,15 @@ const DEAD_FRACTION: u64 = 32;
 pub struct Sizes {
     /// Bytes of a frame before compression; a larger record gets a frame of its own.
     pub frame_bytes: usize,
+    /// Bytes of a run, whose records are sorted by key; a larger record gets a run of its own. At most 100 frames.
+    pub run_bytes: usize,
     /// Bytes of a full generation while the database is small.
     pub generation_bytes: u64,
 }
 
 impl Default for Sizes {
     fn default() -> Self {
-        Self { frame_bytes: BLOCK_BYTES_MAX, generation_bytes: GENERATION_BYTES_MIN }
+        Self { frame_bytes: BLOCK_BYTES_MAX, run_bytes: RUN_BYTES, generation_bytes: GENERATION_BYTES_MIN }
     }
 }
 
@@ -116,7 +119,7 @@ impl Catalog {
     }
 
     /// Appends records, whose revisions must be higher than all earlier ones. They can be read after
-    /// [`Catalog::end_frames`].
+    /// [`Catalog::end_run`].
     pub fn append(&mut self, store: &impl Store, entries: &[Entry]) -> Result<(), Fatal> {
         if entries.is_empty() {
             return Ok(());
@@ -132,9 +135,14 @@ impl Catalog {
         self.open.insert(writer).append(store, entries)
     }
 
-    /// Writes the unfinished frames.
-    pub fn end_frames(&mut self, store: &impl Store) -> Result<(), Fatal> {
-        self.open.as_mut().map_or(Ok(()), |writer| writer.end_frames(store))
+    /// Bytes of the records that were appended, and are not written yet.
+    pub fn unwritten_bytes(&self) -> u64 {
+        self.open.as_ref().map_or(0, Writer::unwritten_bytes)
+    }
+
+    /// Writes these records.
+    pub fn end_run(&mut self, store: &impl Store) -> Result<(), Fatal> {
+        self.open.as_mut().map_or(Ok(()), |writer| writer.end_run(store))
     }
 
     /// Closes the open generation if it is full, and seals the closed ones without waiting for a checkpoint.
@@ -260,16 +268,15 @@ impl Catalog {
         let Some((generation, first)) = self.first_live_from(from) else { return Ok(Vec::new()) };
 
         if let Some(frame) = frame_of(&generation.keys, first)
-            && let Some(heads) = generation.read_keys(store, frame)?
+            && let Some((heads, _)) = generation.read_keys(store, frame)?
         {
             let numbered = frame.records.clone().zip(heads);
             let wanted = numbered.filter(|(number, _)| *number >= first && !generation.is_dead(*number));
             return Ok(wanted.map(|(_, head)| head).collect());
         }
 
-        // The key frame is damaged or not written yet, so read the value frame instead. The scrubber repairs damage.
-        let Some(frame) = frame_of(&generation.values, first) else { return Ok(Vec::new()) };
-        let entries = generation.read_values(store, frame, |number| number >= first)?;
+        // The key frame is damaged, so read the value frames instead. The scrubber repairs damage.
+        let (entries, _) = generation.read_run(store, first)?.unwrap_or_default();
         Ok(entries.into_iter().map(Head::from).collect())
     }
 
@@ -282,12 +289,11 @@ impl Catalog {
         })
     }
 
-    /// Finds the value frame with the record at `revision`, if that frame is written.
-    pub(super) fn locate(&self, revision: Revision) -> Option<(&Generation, &Frame)> {
+    /// Finds the generation and the records of the run with the record at `revision`, if that run is written.
+    pub(super) fn locate(&self, revision: Revision) -> Option<(&Generation, Range<u32>)> {
         let generation = self.generations().nth(self.place_of(revision))?;
-        let number = generation.find(revision)?;
-        let frame = frame_of(&generation.values, number)?;
-        Some((generation, frame))
+        let (records, _) = generation.run_of(generation.find(revision)?)?;
+        Some((generation, records))
     }
 
     /// The index in [`Catalog::generations`] of the only generation that can contain `revision`.
@@ -305,7 +311,7 @@ impl Catalog {
     pub(super) fn new_writer(&mut self) -> Writer {
         let id = self.next_id;
         self.next_id += 1;
-        Writer::new(id, self.sizes.frame_bytes)
+        Writer::new(id, self.sizes)
     }
 
     /// How full the open generation is: the size of its records, or the charge for its blocks if that is higher.
@@ -317,7 +323,7 @@ impl Catalog {
     }
 
     fn close(&mut self, store: &impl Store) -> Result<(), Fatal> {
-        self.end_frames(store)?;
+        self.end_run(store)?;
         if let Some(Writer { generation, .. }) = self.open.take() {
             debug_assert!(generation.records() > 0, "a generation is opened for a record");
             self.unsealed.push(generation.id());

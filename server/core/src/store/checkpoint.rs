@@ -14,7 +14,7 @@ use super::frame::{self, Kind, Place};
 use super::generation::{Frame, Generation, records_in};
 use super::tally::Tally;
 use crate::feature_level;
-use crate::limits::{EXPECTED_RECORDS_MAX, STATE_BYTES_MAX, STORE_SLICE_BYTES};
+use crate::limits::{EXPECTED_RECORDS_MAX, STATE_BYTES_MAX};
 use crate::outcome::Fatal;
 use crate::types::{Index, Revision, Term};
 use mechi_proto::mechipb::StateMeta;
@@ -22,10 +22,6 @@ use prost::Message;
 
 /// The checkpoint is a frame that belongs to no generation. It uses generation 0, since real ones are numbered from 1.
 const PLACE: Place = Place { generation: 0, block: 0 };
-
-/// A [`Scan`] rounds the bytes that it takes from each frame up to a multiple of this, to account for the fixed cost of
-/// reading a frame.
-const FRAME_COST_BYTES: usize = 4 << 10;
 
 /// The database at one applied index.
 #[derive(Clone, Debug)]
@@ -61,7 +57,8 @@ struct Directory {
     id: u64,
     #[prost(uint64, tag = "2")]
     stored_bytes: u64,
-    /// For each frame: its number of records, its first block, and its number of blocks.
+    /// For each frame: its number of records, its first block, and its number of blocks. The records of a run all count
+    /// for its first frame.
     #[prost(uint32, repeated, tag = "3")]
     values: Vec<u32>,
     #[prost(uint32, repeated, tag = "4")]
@@ -191,7 +188,7 @@ impl Checkpoint {
         self.tally.records.min(EXPECTED_RECORDS_MAX) as usize
     }
 
-    /// Reads all key frames of a loaded checkpoint, and rebuilds each generation's list of revisions from them. Calls
+    /// Reads all key frames of a loaded checkpoint, and rebuilds each generation's directory from them. Calls
     /// `visit` with the head (the record without its value) of each live record, in revision order.
     ///
     /// # Errors
@@ -205,8 +202,11 @@ impl Checkpoint {
         let mut tally = Tally::default();
         let mut previous = Revision::default();
         for generation in &mut self.generations {
+            generation.keys.iter().for_each(|frame| store.read_ahead(generation.id, frame.blocks.clone()));
             for frame in generation.keys.clone() {
-                let heads = generation.read_keys(store, &frame)?.ok_or_else(|| generation.damaged(&frame))?;
+                let (heads, frame_numbers) =
+                    generation.read_keys(store, &frame)?.ok_or_else(|| generation.damaged(&frame))?;
+                generation.add_frame_numbers(&frame_numbers);
                 for (number, head) in frame.records.clone().zip(heads) {
                     let summary = head.summary;
                     if summary.revision <= previous {
@@ -256,19 +256,23 @@ impl Directory {
 }
 
 fn encode_frames(frames: &[Frame]) -> Vec<u32> {
-    let encode = |Frame { records, blocks }: &Frame| [records.len() as u32, blocks.start, blocks.len() as u32];
+    let mut counted = 0;
+    let encode = |Frame { records, blocks }: &Frame| {
+        let new_records = records.end - std::mem::replace(&mut counted, records.end);
+        [new_records, blocks.start, blocks.len() as u32]
+    };
     frames.iter().flat_map(encode).collect()
 }
 
 fn decode_frames(numbers: &[u32]) -> Option<Vec<Frame>> {
     let mut frames = Vec::new();
+    let mut records = 0u32..0;
     for triple in numbers.chunks(3) {
-        let [record_count, first_block, block_count] = *triple else { return None };
-        let first_record = records_in(&frames);
-        frames.push(Frame {
-            records: first_record..first_record.checked_add(record_count)?,
-            blocks: first_block..first_block.checked_add(block_count)?,
-        });
+        let [new_records, first_block, block_count] = *triple else { return None };
+        if new_records > 0 {
+            records = records.end..records.end.checked_add(new_records)?;
+        }
+        frames.push(Frame { records: records.clone(), blocks: first_block..first_block.checked_add(block_count)? });
     }
     Some(frames)
 }
@@ -278,45 +282,32 @@ fn decode_frames(numbers: &[u32]) -> Option<Vec<Frame>> {
 pub struct Scan {
     /// The index of the current generation in the list.
     generation: usize,
-    /// The index of the next value frame in the current generation.
-    frame: usize,
-    /// Records below this revision are skipped.
-    from: Revision,
+    /// The number of its next record.
+    record: u32,
 }
 
 impl Scan {
     /// Begins at the first record of `generations` that is not below `revision`.
     pub fn starting_at(generations: &[Generation], revision: Revision) -> Self {
         let place = generations.partition_point(|generation| generation.last() < revision);
-        let frame = generations.get(place).map_or(0, |generation| {
-            let skipped_count = generation.count_below(revision);
-            generation.values.partition_point(|frame| frame.records.end <= skipped_count)
-        });
-        Self { generation: place, frame, from: revision }
+        Self { generation: place, record: generations.get(place).map_or(0, |found| found.count_below(revision)) }
     }
 
-    /// Returns the next live records, about [`STORE_SLICE_BYTES`] of them; `None` at the end.
+    /// Returns the next live records, up to the end of their run; `None` at the end.
     ///
     /// Every call must get the same list of `generations`.
     pub fn next_slice(&mut self, generations: &[Generation], store: &impl Store) -> Result<Option<Vec<Entry>>, Fatal> {
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        while bytes < STORE_SLICE_BYTES {
-            let Some(generation) = generations.get(self.generation) else { break };
-            let Some(frame) = generation.values.get(self.frame) else {
-                self.generation += 1;
-                self.frame = 0;
+        while let Some(generation) = generations.get(self.generation) {
+            let Some((entries, end)) = generation.read_run(store, self.record)? else {
+                *self = Self { generation: self.generation + 1, record: 0 };
                 continue;
             };
-            self.frame += 1;
-
-            let skipped_count = generation.count_below(self.from);
-            let live = generation.read_values(store, frame, |number| number >= skipped_count)?;
-            let live_bytes: usize = live.iter().map(|entry| entry.record.wire().len()).sum();
-            bytes += live_bytes.next_multiple_of(FRAME_COST_BYTES);
-            entries.extend(live);
+            self.record = end;
+            if !entries.is_empty() {
+                return Ok(Some(entries));
+            }
         }
-        Ok(if entries.is_empty() { None } else { Some(entries) })
+        Ok(None)
     }
 }
 

@@ -144,11 +144,16 @@ pub(crate) fn decode_entries(base: Revision, payload: &[u8], stamps: Stamps) -> 
     entries
 }
 
-/// Appends the head of `entry`, which has this `summary`, to the payload of a key frame.
-pub(super) fn encode_head(entry: &Entry, summary: Summary, out: &mut Vec<u8>) {
+/// Precedes the frame number in a head. The heads of 0.4.0 have no such number, and begin with a revision, which is
+/// never 0.
+const FRAME_NUMBER_MARK: u8 = 0;
+
+/// Appends the head of `entry` to the payload of a key frame. `frame_number` is that of its value frame in its run.
+pub(super) fn encode_head(entry: &Entry, summary: Summary, frame_number: u8, out: &mut Vec<u8>) {
     let Summary { revision, tombstone, crc, wire_len } = summary;
     let Fields { key, create_revision, version, lease, .. } = entry.record.fields().unwrap_or_default();
 
+    out.extend_from_slice(&[FRAME_NUMBER_MARK, frame_number]);
     put_varint(out, revision.main as u64);
     put_varint(out, u64::from(revision.sub));
     put_varint(out, pack_length(u64::from(wire_len), tombstone));
@@ -161,8 +166,13 @@ pub(super) fn encode_head(entry: &Entry, summary: Summary, out: &mut Vec<u8>) {
     out.extend_from_slice(&crc.to_le_bytes());
 }
 
-/// Decodes the head at the offset `at`. Returns it with the offset of the next one, or `None` if it is malformed.
-pub(super) fn decode_head(payload: &[u8], at: usize) -> Option<(Head, usize)> {
+/// Decodes the head at the offset `at`. Returns it with its frame number and the offset of the next one, or `None` if
+/// it is malformed.
+pub(super) fn decode_head(payload: &[u8], at: usize) -> Option<(Head, u8, usize)> {
+    let (frame_number, at) = match payload.get(at..)? {
+        [FRAME_NUMBER_MARK, frame_number, ..] => (*frame_number, at + 2),
+        _ => (0, at),
+    };
     let mut input = Input { payload, at };
     let revision = input.revision(Revision::default())?;
     let (wire_len, tombstone) = unpack_length(input.number()?);
@@ -176,7 +186,7 @@ pub(super) fn decode_head(payload: &[u8], at: usize) -> Option<(Head, usize)> {
 
     let summary = Summary { revision, tombstone, crc, wire_len: u32::try_from(wire_len).ok()? };
     let record = Record::encode(&Fields { key, create_revision, version, ..Fields::default() });
-    Some((Head { summary, record, lease, stamp }, input.at))
+    Some((Head { summary, record, lease, stamp }, frame_number, input.at))
 }
 
 /// The length of a record and its tombstone flag share one number. The flag is the lowest bit.

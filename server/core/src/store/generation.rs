@@ -1,11 +1,13 @@
 //! One generation: which revisions it holds, in which blocks, and which of them are dead.
 //!
 //! The records are numbered from 0, in revision order. Each is stored twice: whole in a *value frame*, and without its
-//! value (as a *head*) in a *key frame*. A starting member therefore needs to read only the key frames.
+//! value (as a *head*) in a *key frame*. A starting member therefore needs to read only the key frames. The value
+//! frames of a *run* share its records, which they have in the order of their keys; a record's *frame number* says
+//! which of them has it. In a generation of 0.4.0, each value frame is a run.
 //!
 //! A [`Generation`] is the in-memory directory that maps a revision to a record's number, and that number to a frame.
-//! It takes little memory. Most revisions are consecutive, so it stores only the start of each consecutive run, or
-//! *span*. It also stores one bit for each record, which is set if the record is *dead*: removed by compaction.
+//! It takes little memory. Most revisions are consecutive, so it stores only the start of each such *span*. For each
+//! record it stores the frame number, and a bit that is set if the record is *dead*: removed by compaction.
 
 use super::Store;
 use super::entry::{Entry, Head, Stamps, Summary, decode_entry, decode_head};
@@ -20,14 +22,14 @@ use std::sync::Arc;
 /// The approximate bytes that a record takes in addition to its wire form. This keeps tiny records from seeming free.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
-/// One frame: which records it contains, and which blocks it occupies.
+/// One frame: which records it or its run contains, and which blocks it occupies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) records: Range<u32>,
     pub(super) blocks: Range<u32>,
 }
 
-/// The first record of a run. Each later record in the run has the next main revision, and sub-revision 0.
+/// The first record of a span. Each later record in the span has the next main revision, and sub-revision 0.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     revision: Revision,
@@ -46,7 +48,7 @@ impl Span {
 
 /// The directory of one generation.
 ///
-/// Invariant: the frames of each kind, and the spans, ascend and cover the records from 0 on without a gap.
+/// Invariant: the runs, the key frames and the spans each ascend and cover the records from 0 on without a gap.
 #[derive(Clone, Debug, Default)]
 pub struct Generation {
     pub(super) id: u64,
@@ -62,6 +64,8 @@ pub struct Generation {
     // A checkpoint does not store the fields below. They are rebuilt from the key frames when the member starts.
     /// The checkpoints in memory share them with the catalog.
     spans: Arc<Vec<Span>>,
+    /// The frame number of each written record.
+    frame_numbers: Arc<Vec<u8>>,
     records: u32,
     dead_records: u32,
     /// Bytes of all records, before compression.
@@ -150,6 +154,11 @@ impl Generation {
         }
     }
 
+    /// Adds the frame numbers of the next records.
+    pub(super) fn add_frame_numbers(&mut self, frame_numbers: &[u8]) {
+        Arc::make_mut(&mut self.frame_numbers).extend_from_slice(frame_numbers);
+    }
+
     /// Marks a record as dead, if this generation contains it.
     pub(super) fn remove(&mut self, record: &Summary) {
         let Some(number) = self.find(record.revision) else { return };
@@ -183,9 +192,16 @@ impl Generation {
         (number < self.records && self.revision(number) == revision).then_some(number)
     }
 
-    /// Whether this generation contains `revision`, and compaction has not removed it.
-    pub(super) fn is_live(&self, revision: Revision) -> bool {
-        self.find(revision).is_some_and(|number| !self.is_dead(number))
+    /// The records of the run that contains record `number`, and the index of its first value frame; `None` if that run
+    /// is not written.
+    pub(super) fn run_of(&self, number: u32) -> Option<(Range<u32>, usize)> {
+        let first_frame = self.values.partition_point(|frame| frame.records.end <= number);
+        Some((self.values.get(first_frame)?.records.clone(), first_frame))
+    }
+
+    /// How many value frames of its run precede that of the written record `number`.
+    pub(super) fn frame_number(&self, number: u32) -> usize {
+        self.frame_numbers[number as usize].into()
     }
 
     /// The number of records below `revision`.
@@ -221,46 +237,22 @@ impl Generation {
         Ok(buffers.raw())
     }
 
-    /// Reads live records from a value frame. `is_wanted` selects them by their numbers.
-    ///
-    /// # Errors
-    ///
-    /// [`Fatal::EngineLost`] if the frame has a wanted record, and cannot be healed.
-    pub(super) fn read_values(
-        &self,
-        store: &impl Store,
-        frame: &Frame,
-        is_wanted: impl Fn(u32) -> bool,
-    ) -> Result<Vec<Entry>, Fatal> {
-        let numbers = frame.records.clone().filter(|number| !self.is_dead(*number) && is_wanted(*number));
-        let wanted: Vec<Revision> = numbers.map(|number| self.revision(number)).collect();
-        if wanted.is_empty() {
-            return Ok(Vec::new());
-        }
-
-        if let Some(raw) = self.read(store, Kind::Values, frame, &mut Buffers::default())?
-            && let Some(entries) = decode_values(raw, |revision| wanted.binary_search(&revision).is_ok())
-            && has_revisions(&entries, &wanted)
-        {
-            return Ok(entries);
-        }
-        Err(self.damaged(frame))
-    }
-
-    /// Reads all heads of a key frame, also those of dead records. Returns `None` if the frame is damaged.
-    pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<Vec<Head>>, Fatal> {
+    /// Reads all heads of a key frame with their frame numbers, also those of dead records; `None` if the frame is
+    /// damaged.
+    pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<(Vec<Head>, Vec<u8>)>, Fatal> {
         let mut buffers = Buffers::default();
         let Some(raw) = self.read(store, Kind::Keys, frame, &mut buffers)? else { return Ok(None) };
 
-        let mut heads = Vec::new();
+        let (mut heads, mut frame_numbers) = (Vec::new(), Vec::new());
         let mut at = 0;
-        while let Some((head, next)) = decode_head(raw, at) {
+        while let Some((head, frame_number, next)) = decode_head(raw, at) {
             heads.push(head);
+            frame_numbers.push(frame_number);
             at = next;
         }
 
         let is_complete = at == raw.len() && heads.len() == frame.records.len();
-        Ok(is_complete.then_some(heads))
+        Ok(is_complete.then_some((heads, frame_numbers)))
     }
 
     /// Makes the generation durable, and proves that by reading it back.
@@ -311,7 +303,7 @@ impl Generation {
     }
 }
 
-/// The frame that contains record `number`, if that frame has been written.
+/// The key frame that contains record `number`, if that frame has been written.
 pub(super) fn frame_of(frames: &[Frame], number: u32) -> Option<&Frame> {
     frames.get(frames.partition_point(|frame| frame.records.end <= number))
 }
@@ -321,7 +313,8 @@ pub(super) fn records_in(frames: &[Frame]) -> u32 {
     frames.last().map_or(0, |frame| frame.records.end)
 }
 
-/// Visits the records of a generation that no checkpoint describes, up to its first unreadable frame.
+/// Visits the records of a generation that no checkpoint describes, up to its first unreadable frame. Only those of one
+/// key come in the order of their revisions.
 pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry)) -> Result<(), Fatal> {
     let mut buffers = Buffers::default();
     let mut start = 0u32;
@@ -334,7 +327,7 @@ pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry))
         let is_key_frame = buffers.load(store, Kind::Keys, id, start..end)?;
         if !is_key_frame {
             let raw = if buffers.load(store, Kind::Values, id, start..end)? { buffers.raw() } else { None };
-            let Some(entries) = raw.and_then(|raw| decode_values(raw, |_| true)) else { return Ok(()) };
+            let Some(entries) = raw.and_then(decode_values) else { return Ok(()) };
             for entry in entries {
                 visit(entry);
             }
@@ -343,23 +336,16 @@ pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry))
     }
 }
 
-/// Decodes a value frame, keeping the records that `is_wanted` accepts; `None` if the frame is malformed.
-fn decode_values(raw: &[u8], is_wanted: impl Fn(Revision) -> bool) -> Option<Vec<Entry>> {
+/// Decodes a value frame; `None` if it is malformed.
+fn decode_values(raw: &[u8]) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut at = 0;
     while at < raw.len() {
         let (encoded, next) = decode_entry(Revision::default(), raw, at, Stamps::Included)?;
-        if is_wanted(encoded.revision) {
-            entries.push(encoded.entry());
-        }
+        entries.push(encoded.entry());
         at = next;
     }
     Some(entries)
-}
-
-/// Whether `entries` have exactly these `revisions`.
-fn has_revisions(entries: &[Entry], revisions: &[Revision]) -> bool {
-    entries.iter().map(|entry| entry.revision).eq(revisions.iter().copied())
 }
 
 /// The size of a record for the accounting of live and dead bytes.

@@ -22,14 +22,14 @@ use std::ops::Range;
 const SMALL_FRACTION: u64 = 4;
 
 /// Small neighbours are merged once there are this many.
-const SMALL_RUN_MIN: usize = 4;
+const SMALL_ROW_MIN: usize = 4;
 
-/// A run of neighbours is *tiny* if their total live bytes are below `generation_bytes` divided by this number.
+/// A row of neighbours is *tiny* if their total live bytes are below `generation_bytes` divided by this number.
 const TINY_FRACTION: u64 = 32;
 
-/// A tiny run is merged once it has this many generations. The threshold is low because each start of the member adds a
+/// A tiny row is merged once it has this many generations. The threshold is low because each start of the member adds a
 /// generation, and even an empty generation takes 0.5 MB.
-const TINY_RUN_MIN: usize = 2;
+const TINY_ROW_MIN: usize = 2;
 
 /// A frugal catalog merges a generation once its dead bytes exceed its live bytes divided by this number.
 const FRUGAL_FRACTION: u64 = 8;
@@ -73,7 +73,8 @@ impl Catalog {
     pub fn begin_merge(&mut self, damaged: &BTreeSet<u64>, has_room: impl FnOnce(u64) -> bool) -> bool {
         if let Some(merge) = &self.merge {
             let source_bytes = live_bytes(&self.closed[merge.sources.clone()]);
-            return has_room(source_bytes.saturating_sub(merge.writer.generation.live_bytes()));
+            let unread_bytes = source_bytes.saturating_sub(merge.writer.generation.live_bytes());
+            return has_room(unread_bytes + merge.writer.unwritten_bytes());
         }
 
         let Some(sources) = self.next_merge(damaged) else { return false };
@@ -93,7 +94,7 @@ impl Catalog {
             return merge.writer.append(store, &entries);
         }
 
-        merge.writer.end_frames(store)?;
+        merge.writer.end_run(store)?;
         let (mut wanted, found) = (Tally::default(), merge.writer.generation.tally);
         self.closed[merge.sources.clone()].iter().for_each(|source| wanted.merge(&source.tally));
         if found != wanted {
@@ -147,9 +148,9 @@ impl Catalog {
 
         let full_bytes = self.full_bytes();
         for start in 0..self.closed.len() {
-            let run = start..start + self.count_mergeable(start, full_bytes, damaged);
-            if self.is_run_due(&self.closed[run.clone()], damaged) {
-                return Some(run);
+            let row = start..start + self.count_mergeable(start, full_bytes, damaged);
+            if self.is_row_due(&self.closed[row.clone()], damaged) {
+                return Some(row);
             }
         }
         None
@@ -173,11 +174,11 @@ impl Catalog {
         count
     }
 
-    /// Whether a run of mergeable generations is long enough, or contains a generation that must be replaced.
-    fn is_run_due(&self, run: &[Generation], damaged: &BTreeSet<u64>) -> bool {
-        let is_tiny = live_bytes(run) < self.sizes.generation_bytes / TINY_FRACTION;
-        let length_min = if is_tiny { TINY_RUN_MIN } else { SMALL_RUN_MIN };
-        run.len() >= length_min || run.iter().any(|generation| must_be_replaced(generation, damaged))
+    /// Whether a row of mergeable generations is long enough, or contains a generation that must be replaced.
+    fn is_row_due(&self, row: &[Generation], damaged: &BTreeSet<u64>) -> bool {
+        let is_tiny = live_bytes(row) < self.sizes.generation_bytes / TINY_FRACTION;
+        let length_min = if is_tiny { TINY_ROW_MIN } else { SMALL_ROW_MIN };
+        row.len() >= length_min || row.iter().any(|generation| must_be_replaced(generation, damaged))
     }
 }
 

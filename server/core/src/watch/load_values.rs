@@ -6,9 +6,9 @@
 //! At most two loads are in progress: one for the dispatch of new changes, and one for history. A long catch-up thus
 //! never delays the synced watchers, and the loaded values take bounded memory.
 //!
-//! The previous versions of consecutive events lie in different frames, so a small load would decode a frame for each.
-//! A load for watchers with `prev_kv` therefore *looks ahead*, and the hub keeps its values until the next load. As in
-//! a file system, the distance grows while one watcher causes all loads, and starts over when another one needs a load.
+//! The values of consecutive events lie in different frames, so a small load would decode a frame for each. A load for
+//! history therefore *looks ahead*, and the hub keeps its values until the next load. As in a file system, the distance
+//! grows while one watcher causes all loads, and starts over when another one needs a load.
 
 use super::encode;
 use super::hub::WatchHub;
@@ -38,8 +38,10 @@ pub struct Load {
 /// The part of the history in which a load still looks for values.
 #[derive(Clone, Debug)]
 struct Ahead {
-    /// The keys of the watchers with `prev_kv`.
+    /// The keys of the watchers.
     keys: KeySet,
+    /// Whether one of them wants previous versions.
+    prev_kv: bool,
     next: Revision,
     through: i64,
     bytes_left: usize,
@@ -63,7 +65,8 @@ impl Load {
 
             ahead.changes_left -= 1;
             if ahead.keys.contains(change.key()) {
-                let versions = [mvcc.get(change.key(), change.revision.main), encode::previous(&change, mvcc)];
+                let previous = if ahead.prev_kv { encode::previous(&change, mvcc) } else { None };
+                let versions = [mvcc.get(change.key(), change.revision.main), previous];
                 for item in versions.into_iter().flatten().filter(|item| !item.resident) {
                     self.revisions.push(item.mod_revision);
                     ahead.bytes_left = ahead.bytes_left.saturating_sub(item.wire_len as usize + size_of_val(&item));
@@ -165,12 +168,14 @@ impl WatchHub {
         let next_bytes = WATCH_LOAD_BYTES_MAX.max(ahead_bytes * STREAK_GROWTH);
         self.loads.streak = slots.first().map(|slot| (*slot, next_bytes));
 
-        let mut keys = KeySet::default();
-        for filter in slots.iter().map(|slot| &self.watchers.get(*slot).filter).filter(|filter| filter.prev_kv) {
+        let (mut keys, mut prev_kv) = (KeySet::default(), false);
+        for filter in slots.iter().map(|slot| &self.watchers.get(*slot).filter) {
             keys.add(&filter.range);
+            prev_kv |= filter.prev_kv;
         }
-        let ahead = (keys != KeySet::default()).then_some(Ahead {
+        let ahead = Some(Ahead {
             keys,
+            prev_kv,
             next: Revision::new(through + 1, 0),
             through: self.cursor,
             bytes_left: ahead_bytes,

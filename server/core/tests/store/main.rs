@@ -249,6 +249,24 @@ fn a_damaged_block_is_never_served_and_a_merge_replaces_it_only_if_no_value_is_l
 }
 
 #[test]
+fn neighbouring_keys_share_their_frames_in_whatever_order_they_were_written() {
+    let written = || {
+        let mut member = Member::new();
+        (0..8).for_each(|n| member.put(key(n % 2 * 10 + n), noise(n.into(), 70), 0).unwrap());
+        member.flush(true).unwrap();
+        member.crashed().unwrap()
+    };
+    let is_readable =
+        |member: &Member, main| Stored(&member.catalog, &member.store).load(Revision::new(main, 0)).is_ok();
+
+    for (block, wanted) in [(0, [3, 5, 7, 9]), (1, [2, 4, 6, 8])] {
+        let member = written();
+        member.store.damage(1, block);
+        assert_eq!((2..10).filter(|main| is_readable(&member, *main)).collect::<Vec<_>>(), wanted);
+    }
+}
+
+#[test]
 fn a_generation_without_a_checkpoint_can_be_read_without_its_catalog() {
     let mut member = Member::new();
     for (n, bytes) in [10, 70_000, 600, 0].into_iter().enumerate() {

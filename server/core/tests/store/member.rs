@@ -21,8 +21,8 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 use std::collections::BTreeSet;
 
-/// A few records fill a frame, and a few frames a generation.
-pub(crate) const SIZES: Sizes = Sizes { frame_bytes: 512, generation_bytes: 2_048 };
+/// A few records fill a frame, and a few frames a run or a generation.
+pub(crate) const SIZES: Sizes = Sizes { frame_bytes: 512, run_bytes: 1_500, generation_bytes: 2_048 };
 
 pub(crate) struct Member {
     pub(crate) state: State,

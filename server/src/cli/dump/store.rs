@@ -99,7 +99,7 @@ fn print_contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Re
             // Skip older records: they are duplicates that an unfinished merge has written.
             if entry.revision.main >= first_new_revision {
                 records += 1;
-                revision = entry.revision.main;
+                revision = revision.max(entry.revision.main);
                 visit(&entry);
             }
         });

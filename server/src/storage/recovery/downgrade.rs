@@ -1,14 +1,14 @@
-//! Takes the data directory of a stopped member back to the format of 0.4.0, which needs a snapshot beside its
-//! database.
+//! Takes the data directory of a stopped member back to the format of 0.4.0, which cannot read sorted runs, and
+//! builds its own database from a snapshot.
 //!
-//! The identity gets its old format last. Until then 0.4.0 refuses the directory, and this version opens it as ever. So
-//! an interrupted downgrade loses nothing, and can be repeated.
+//! The identity gets its old format last. Until then 0.4.0 refuses the directory, and this version opens it, from the
+//! database or from the snapshot. So an interrupted downgrade loses nothing, and can be repeated.
 
 use super::identity::Identity;
 use super::{Opened, folder, free_space};
 use crate::failpoint::failpoint;
 use crate::storage::disk_size;
-use crate::storage::layout::{SNAP_DIR, STORE_DIR, STORE_DIR_V3};
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR};
 use anyhow::{Context, Result, ensure};
 use mechi_core::flush::flush_all;
 use mechi_core::limits::STORE_SPARE_BYTES;
@@ -48,8 +48,9 @@ pub fn run(opened: Opened, identity: &Identity) -> Result<Index> {
 
     database.store.close()?;
     failpoint!("downgrade_after_snapshot");
-    folder::move_into_place(&disk, &disk.resolve(STORE_DIR), &disk.resolve(STORE_DIR_V3))?;
+    folder::set_stores_aside(&disk, None)?;
     failpoint!("downgrade_after_rename");
     identity.store_for_downgrade(&disk)?;
+    folder::remove_aside(&disk.resolve(MEMBER_DIR));
     Ok(checkpoint.index())
 }

@@ -289,8 +289,15 @@ fn a_directory_in_the_format_with_snapshots_is_migrated_from_its_database_or_its
     for harm in [keep, delete, lose_a_value] {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings(dir.path(), "boot-1");
-        assert_eq!(downgrade::run(run_and_trim(dir.path()), &settings.identity).unwrap(), 210);
         let member = settings.data_dir.join("member");
+        assert_eq!(downgrade::run(run_and_trim(dir.path()), &settings.identity).unwrap(), 210);
+
+        // This stands in for the database that 0.4.0 builds from the snapshot.
+        let converted = open(&settings).unwrap();
+        copy(&member.join("store-v5"), &dir.path().join("built"));
+        assert_eq!(downgrade::run(converted, &settings.identity).unwrap(), 210);
+        assert!(!member.join("store-v5").exists());
+        fs::rename(dir.path().join("built"), member.join("store-v3")).unwrap();
         assert_eq!(fs::read(member.join("identity")).unwrap()[8], 4);
         harm(&member.join("store-v3"));
 

@@ -244,9 +244,7 @@ impl SledStore {
     }
 
     fn create_generation(&self, id: u64) -> Result<(), Fatal> {
-        // An earlier generation with this number leaves its seal behind if 0.4.0 removes it.
-        let prepared = disk::ensure_dir(&self.disk, &self.dir)
-            .and_then(|()| disk::remove(&self.disk, &join(&self.dir_of(id), SEAL)));
+        let prepared = disk::ensure_dir(&self.disk, &self.dir);
         let folder = self.folder(id);
         let created = self.run(STORE_OPEN_TIMEOUT, move || prepared.and_then(|()| Sled::create(&folder)));
 
@@ -322,10 +320,11 @@ impl Store for SledStore {
     }
 
     fn read_ahead(&self, id: u64, blocks: Range<u32>) {
-        match self.generations.get_or_insert(id).files() {
-            Some(Files::Sealed(sealed)) => sealed.read_ahead(blocks),
-            Some(Files::Growing(sled)) => sled.read_ahead(blocks),
-            None => {}
+        match self.files(id) {
+            Ok(Files::Sealed(sealed)) => sealed.read_ahead(blocks),
+            Ok(Files::Growing(sled)) => sled.read_ahead(blocks),
+            // The read itself reports this.
+            Err(_) => {}
         }
     }
 

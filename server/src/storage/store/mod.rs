@@ -14,7 +14,7 @@ pub use sealed::Checked;
 pub(super) use sealed::{Patches, Sealed};
 
 use crate::limits::KEPT_FRAME_BUFFER_BYTES_MAX;
-use mechi_core::limits::SNAPSHOT_CHUNK_BYTES;
+use mechi_core::limits::{RUN_BYTES, SNAPSHOT_CHUNK_BYTES};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::stream::Stream;
 use mechi_core::store::catalog::Catalog;
@@ -44,7 +44,8 @@ impl Database {
 
     /// The snapshot of a pinned `checkpoint`.
     pub fn stream<'a>(&'a self, checkpoint: &'a Checkpoint) -> Stream<'a, SledStore> {
-        Stream { checkpoint, store: &self.store, chunk_bytes: SNAPSHOT_CHUNK_BYTES, give_way: mechi_bulk::give_way }
+        let chunk_bytes = SNAPSHOT_CHUNK_BYTES - RUN_BYTES;
+        Stream { checkpoint, store: &self.store, chunk_bytes, give_way: mechi_bulk::give_way }
     }
 }
 

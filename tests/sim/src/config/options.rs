@@ -252,7 +252,7 @@ impl Options {
 
     /// The database's layout. Its frames are tiny, so that a few records fill one.
     pub(crate) fn sizes(&self) -> Sizes {
-        Sizes { frame_bytes: 256, generation_bytes: self.generation_bytes }
+        Sizes { frame_bytes: 256, run_bytes: 1_024, generation_bytes: self.generation_bytes }
     }
 
     /// The space to reserve on a small disk for the WAL segment that a member creates when it starts.

@@ -27,7 +27,7 @@ pub(super) const NO_CLIENT: AnswerTo = AnswerTo { member: 0, boot: 0 };
 /// Without memory for entries, a recovery reads the WAL in parts.
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, reserve_segments: 1, memory_bytes: 0, new_tag: None };
 
-const SIZES: Sizes = Sizes { frame_bytes: 1_024, generation_bytes: 4_096 };
+const SIZES: Sizes = Sizes { frame_bytes: 1_024, run_bytes: 3_072, generation_bytes: 4_096 };
 
 /// The file that a first start writes after it has created the WAL, and before any data.
 const IDENTITY: &str = "identity";
