@@ -15,6 +15,7 @@ use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk};
 use mechi_core::recovery::restore::Filling;
 use mechi_core::store::catalog::Sizes;
+use mechi_core::store::entry::Entry;
 use mechi_core::types::entry::HardState;
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::record::Record;
@@ -23,7 +24,10 @@ use mechi_proto::etcdserverpb::Member;
 use mechi_proto::mechipb::StateMeta;
 use std::fs;
 use std::io::ErrorKind;
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
 
 /// A newly formatted file system has this folder in its root, and should still count as empty.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -136,13 +140,32 @@ impl Place {
         disk::ensure_dir(&disk, "member").context("create member")?;
 
         let store = SledStore::new(disk.clone(), folder::STORE_DIR);
-        let mut filling = Filling::new(Sizes::default());
-        content.changes(|entries| Ok(filling.add(&store, &entries)?))?;
-        filling.commit(&store, state.clone(), None)?;
+        copy_records(content, &store)?.commit(&store, state.clone(), None)?;
         store.close()?;
 
         begin(&disk, identity, &state.members, Some((state.applied_index, state.applied_term)), state.applied_term)
     }
+}
+
+/// Reads the records of `content`, while another thread writes them to the empty `store`.
+fn copy_records(content: &Content, store: &SledStore) -> Result<Filling> {
+    /// The reader waits once it is this many batches ahead.
+    const QUEUED_BATCHES_MAX: usize = 2;
+
+    let (batches_tx, batches) = mpsc::sync_channel::<Vec<Entry>>(QUEUED_BATCHES_MAX);
+    let write = move || {
+        let mut filling = Filling::new(Sizes::default());
+        batches.iter().try_for_each(|entries| filling.add(store, &entries)).map(|()| filling)
+    };
+
+    thread::scope(|scope| {
+        let writer = thread::Builder::new().name("import".into()).spawn_scoped(scope, write)?;
+        let read = content.changes(move |entries| batches_tx.send(entries).context("the writer has failed"));
+
+        // The writer's error comes first, since it also fails the reader.
+        let filling = writer.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+        read.map(|()| filling)
+    })
 }
 
 /// Fails if `folder` holds anything but the leftovers of an interrupted import. A missing folder counts as empty. The

@@ -93,7 +93,7 @@ pub struct Records {
 }
 
 impl Records {
-    /// Loads the next part of the records; none at the end.
+    /// Loads the next part of the records, and the rest of its last run; none at the end.
     fn load(&mut self) -> Result<Vec<Entry>> {
         // A compaction ends the view if the client has stopped reading for a while. Reopen it: the compaction may have
         // spared the remaining records, and the check below detects if it has not.
@@ -101,7 +101,10 @@ impl Records {
             self.view = self.reads.views.open(self.view.revision);
         }
 
-        let versions = first_part(&self.versions[self.next..]);
+        let rest = &self.versions[self.next..];
+        let Some(last) = first_part(rest).last() else { return Ok(Vec::new()) };
+        let run_end = self.reads.values.run_end(last.revision);
+        let versions = &rest[..rest.partition_point(|version| version.revision <= run_end)];
         self.next += versions.len();
 
         let revisions = versions.iter().map(|version| version.revision);

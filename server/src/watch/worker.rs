@@ -307,6 +307,7 @@ impl Worker {
         let values = Arc::clone(&self.values);
         let source = Arc::clone(&self.source);
         let run = move || {
+            load.aim(&*values);
             let mut looks_ahead = true;
             while looks_ahead {
                 source(&mut |mvcc, _, _| looks_ahead = load.look_ahead(mvcc));

@@ -83,14 +83,13 @@ pub fn reload(store: &impl Store, sizes: Sizes) -> Result<(State, Catalog), Fata
 #[derive(Debug)]
 pub struct Filling {
     catalog: Catalog,
-    tally: Tally,
     last: Option<Revision>,
 }
 
 impl Filling {
     /// Begins without a record.
     pub fn new(sizes: Sizes) -> Self {
-        Self { catalog: Catalog::new(sizes), tally: Tally::default(), last: None }
+        Self { catalog: Catalog::new(sizes), last: None }
     }
 
     /// Appends the next records.
@@ -103,7 +102,6 @@ impl Filling {
             if self.last.replace(entry.revision) >= Some(entry.revision) {
                 return Err(corrupt(format!("revision {} is out of order", entry.revision)));
             }
-            self.tally.add(entry.summary());
         }
 
         self.catalog.append(store, entries)?;
@@ -119,11 +117,12 @@ impl Filling {
         if let Some(last) = self.last.filter(|last| last.main > meta.revision) {
             return Err(corrupt(format!("revision {last} is out of order")));
         }
-        if let Some(wanted) = wanted.filter(|wanted| *wanted != self.tally) {
-            return Err(corrupt(format!("{wanted:?} wanted, {:?} found", self.tally)));
+        let tally = self.catalog.tally();
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != tally) {
+            return Err(corrupt(format!("{wanted:?} wanted, {tally:?} found")));
         }
 
-        self.catalog.checkpoint(store, meta, self.tally)?.commit(store)
+        self.catalog.checkpoint(store, meta, tally)?.commit(store)
     }
 }
 

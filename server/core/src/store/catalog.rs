@@ -108,6 +108,13 @@ impl Catalog {
         self.closed.iter().chain(self.open.as_ref().map(|writer| &writer.generation))
     }
 
+    /// The tally of the live records.
+    pub fn tally(&self) -> Tally {
+        let mut tally = Tally::default();
+        self.generations().for_each(|generation| tally.merge(&generation.tally));
+        tally
+    }
+
     /// The generation with this number, unless a merge has replaced it.
     pub fn generation(&self, id: u64) -> Option<&Generation> {
         self.generations().find(|generation| generation.id() == id)
@@ -287,6 +294,11 @@ impl Catalog {
             let first_live = numbers.find(|number| !generation.is_dead(*number))?;
             Some((generation, first_live))
         })
+    }
+
+    /// The last revision in the run of `revision`; that revision itself if no written run has it.
+    pub fn run_end(&self, revision: Revision) -> Revision {
+        self.locate(revision).map_or(revision, |(generation, records)| generation.revision(records.end - 1))
     }
 
     /// Finds the generation and the records of the run with the record at `revision`, if that run is written.

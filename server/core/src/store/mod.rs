@@ -90,6 +90,12 @@ pub trait Values {
     /// Visits each record written at `revisions` once, in any order. It skips those that a compaction has removed.
     fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal>;
 
+    /// The last revision in the run of `revision`. The records of a run share their frames, so a caller that reads in
+    /// the order of revisions should read on to there.
+    fn run_end(&self, revision: Revision) -> Revision {
+        revision
+    }
+
     /// Like [`Values::visit`], for records that must exist. Fails with [`Fatal::EngineLost`] if any is missing.
     fn visit_all(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
         let mut is_found = vec![false; revisions.len()];

@@ -156,6 +156,10 @@ fn visit_frame(raw: &[u8], wanted: &[Wanted], visit: &mut impl FnMut(usize, &Enc
 pub struct Stored<'a, S>(pub &'a Catalog, pub &'a S);
 
 impl<S: Store> Values for Stored<'_, S> {
+    fn run_end(&self, revision: Revision) -> Revision {
+        self.0.run_end(revision)
+    }
+
     fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
         let Self(catalog, store) = *self;
         let mut reading = Reading::new(revisions);

@@ -7,8 +7,10 @@
 //! never delays the synced watchers, and the loaded values take bounded memory.
 //!
 //! The values of consecutive events lie in different frames, so a small load would decode a frame for each. A load for
-//! history therefore *looks ahead*, and the hub keeps its values until the next load. As in a file system, the distance
-//! grows while one watcher causes all loads, and starts over when another one needs a load.
+//! history therefore *looks ahead* to the end of its run, and the hub keeps its values until the next load.
+//!
+//! Previous versions lie in any earlier run, so a load for watchers with `prev_kv` looks ahead by bytes instead. As in
+//! a file system, the distance grows while one watcher causes all loads, and starts over when another one needs a load.
 
 use super::encode;
 use super::hub::WatchHub;
@@ -50,6 +52,15 @@ struct Ahead {
 }
 
 impl Load {
+    /// Finds out how far to look ahead. Call it first, and without the state's lock, since it may wait for the
+    /// database.
+    pub fn aim(&mut self, values: &dyn Values) {
+        if let Some(ahead) = self.ahead.as_mut().filter(|ahead| !ahead.prev_kv) {
+            let last = self.revisions.iter().max().expect("a load lacks a value");
+            ahead.through = ahead.through.min(values.run_end(*last).main);
+        }
+    }
+
     /// Adds the values that one slice of later events needs. Returns whether to call it again before [`Load::run`].
     pub fn look_ahead(&mut self, mvcc: &Mvcc) -> bool {
         let Some(ahead) = &mut self.ahead else { return false };
@@ -178,7 +189,7 @@ impl WatchHub {
             prev_kv,
             next: Revision::new(through + 1, 0),
             through: self.cursor,
-            bytes_left: ahead_bytes,
+            bytes_left: if prev_kv { ahead_bytes } else { self.config.ahead_bytes_max },
             changes_left: WATCH_AHEAD_CHANGES_MAX,
             slice_changes_max: self.config.slice_changes_max,
         });

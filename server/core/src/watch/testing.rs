@@ -102,6 +102,7 @@ impl World {
     pub(super) fn step(&mut self) -> (bool, Vec<(u64, pb::WatchResponse)>) {
         let is_due = |load: &Load| !(load.is_history && self.holds_history);
         for mut load in self.loads.extract_if(.., |load| is_due(load)) {
+            load.aim(&self.database);
             while load.look_ahead(&self.mvcc) {}
             self.hub.feed(Input::Loaded(load.run(&self.database).unwrap()));
         }

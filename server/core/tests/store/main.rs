@@ -259,6 +259,10 @@ fn neighbouring_keys_share_their_frames_in_whatever_order_they_were_written() {
     let is_readable =
         |member: &Member, main| Stored(&member.catalog, &member.store).load(Revision::new(main, 0)).is_ok();
 
+    let member = written();
+    let run_end = |main| Stored(&member.catalog, &member.store).run_end(Revision::new(main, 0)).main;
+    assert_eq!([2, 9, 10].map(run_end), [9, 9, 10]);
+
     for (block, wanted) in [(0, [3, 5, 7, 9]), (1, [2, 4, 6, 8])] {
         let member = written();
         member.store.damage(1, block);

@@ -50,6 +50,10 @@ impl Database {
 }
 
 impl Values for Database {
+    fn run_end(&self, revision: Revision) -> Revision {
+        self.catalog.read().run_end(revision)
+    }
+
     fn visit(&self, revisions: &[Revision], visit: Visit<'_>) -> Result<(), Fatal> {
         thread_local!(static BUFFERS: Cell<Buffers> = Cell::default());
 

@@ -80,6 +80,7 @@ impl Process {
     /// Does a bounded part of the watch hub's work, and returns its responses.
     pub(crate) fn step_hub(&mut self) -> Checked<Vec<Output>> {
         for mut load in std::mem::take(&mut self.hub_loads) {
+            load.aim(&self.values());
             while load.look_ahead(&self.state.mvcc) {}
             let loaded = load.run(&self.values()).map_err(context("load"))?;
             self.hub.feed(HubInput::Loaded(loaded));
