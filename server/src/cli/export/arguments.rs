@@ -25,7 +25,7 @@ pub(in crate::cli) struct Arguments {
     /// Leave out the last entries of the WAL, which are not known to be committed but may have been acknowledged
     #[arg(long)]
     pub(super) only_committed: bool,
-    /// If some data has no intact copy, save the rest, and list what is missing
+    /// If some data cannot be recovered, save the rest, and list what is missing
     #[arg(long)]
     pub(super) allow_loss: bool,
     /// Ignore a damaged or lost WAL, and lose all writes that only it has

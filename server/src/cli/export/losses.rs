@@ -9,12 +9,17 @@ use mechi_text::quote::quote;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-/// Adds a line for each loss to `notes`, and returns the state.
+/// Adds a line for each loss to `notes`, and returns the state. `has_older_state` says whether `--without-log` works.
 ///
 /// # Errors
 ///
 /// Something is missing, and `allows_loss` is false. The message has the same lines.
-pub(super) fn accept(partial: Partial, allows_loss: bool, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
+pub(super) fn accept(
+    partial: Partial,
+    allows_loss: bool,
+    has_older_state: bool,
+    notes: &mut Vec<String>,
+) -> Result<(State, Catalog)> {
     let Partial { state, catalog, losses } = partial;
     let mut lines: Vec<String> = losses.iter().map(describe).collect();
 
@@ -29,10 +34,11 @@ pub(super) fn accept(partial: Partial, allows_loss: bool, notes: &mut Vec<String
 
     ensure!(
         allows_loss || losses.is_empty(),
-        "some data has no intact copy here, so nothing was exported:\n{}\nExport another member, or restore a backup. \
-         Otherwise --allow-loss saves {} keys anyway; --without-log saves the last complete state, if there is one",
+        "some data cannot be recovered from these files, so nothing was exported:\n{}\nExport another member, or \
+         restore a backup. Otherwise --allow-loss saves {} keys anyway{}",
         lines.join("\n"),
-        state.mvcc.live_keys()
+        state.mvcc.live_keys(),
+        if has_older_state { "; --without-log saves an older state that is complete" } else { "" }
     );
     notes.extend(lines);
     Ok((state, catalog))

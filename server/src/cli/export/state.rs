@@ -106,7 +106,9 @@ impl<'a> Reader<'a> {
 
         let replayed = match self.replay_checkpoint() {
             Ok(Some(replayed)) => Ok(replayed),
-            Ok(None) => self.replay_snapshot(snapshot.as_ref()),
+            Ok(None) => self.replay_snapshot(snapshot.as_ref()).inspect_err(|_| {
+                eprintln!("the database has no usable checkpoint, and the other files do not make up for it");
+            }),
             Err(error) if is_damage(&error) => self.replay_snapshot(snapshot.as_ref()).map_err(|_| error),
             Err(error) => Err(error),
         };
@@ -119,7 +121,9 @@ impl<'a> Reader<'a> {
                     eprintln!("the snapshots are not searched: `mechi export` of 0.4.0 may save more from them");
                 }
                 let Arguments { only_committed, allow_loss, .. } = *self.arguments;
-                return losses::accept(self.salvage().partial(!only_committed)?, allow_loss, notes);
+                let salvage = self.salvage();
+                let has_older_state = salvage.has_whole_checkpoint() || snapshot.is_some();
+                return losses::accept(salvage.partial(!only_committed)?, allow_loss, has_older_state, notes);
             }
             Err(error @ Fatal::Io { .. }) => return Err(error).context(UNREADABLE_ADVICE),
             Err(error) => return Err(error.into()),

@@ -123,13 +123,26 @@ async fn flipped_bits_in_two_records_of_the_database_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_export_takes_a_value_that_the_database_has_lost_from_the_wal() {
+    let stopped = Stopped::new(false).await;
+    let data = stopped.server.data_dir();
+    stopped.flip(650, "store-v5/");
+    stopped.files().iter().filter(|path| name(path) == "seal").for_each(|path| Harm::Delete.apply(&data.join(path)));
+
+    let (ran, keys) = stopped.export(&data, "");
+    assert!(keys.len() as u64 == KEYS && ran.said.contains("are damaged"), "{}", ran.said);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_export_names_a_record_without_an_intact_copy_and_saves_the_rest_only_when_told() {
     let stopped = Stopped::new(false).await;
     stopped.flip(10, "");
     let (data, line) = (stopped.server.data_dir(), r#"missing: revision 12, the value of "key/10""#);
     assert_eq!(stopped.export(&data, "").1.len() as u64, KEYS, "the database's parity has the record");
     stopped.files().iter().filter(|path| name(path) == "seal").for_each(|path| Harm::Delete.apply(&data.join(path)));
-    stopped.export(&data, "").0.fails_with(line);
+    let (refused, _) = stopped.export(&data, "");
+    assert!(!refused.said.contains("--without-log"), "no older state is complete: {}", refused.said);
+    refused.fails_with(line);
     let (ran, keys) = stopped.export(&data, "--allow-loss");
     assert_eq!(ran.said.lines().filter(|it| it.starts_with("missing")).collect::<Vec<_>>(), [line]);
     assert_eq!(keys, (0..KEYS).filter(|n| *n != 10).collect());

@@ -86,6 +86,11 @@ impl Copies {
         self.records.get(&revision).is_some_and(|known| !matches!(known.value, Value::Lost))
     }
 
+    /// Notes the whole `record` of a known head.
+    pub(super) fn add_value(&mut self, revision: Revision, record: Record) {
+        self.records.get_mut(&revision).expect("the head is known").value = Value::InMemory(record);
+    }
+
     /// The revisions of the known records strictly between two revisions, ascending.
     pub(super) fn revisions_between(&self, lower: Revision, upper: Revision) -> Vec<Revision> {
         let later = self.records.range(lower..).map(|(revision, _)| *revision).filter(|revision| *revision != lower);

@@ -1,7 +1,7 @@
 //! Saves what is intact in the files of a stopped member that cannot start, and lists what is not.
 //!
 //! The database stores each record's key and checksum, its *head*, apart from the value. So a salvage can name the key
-//! of a lost value, and can verify a value that it finds in a damaged frame.
+//! of a lost value, and can verify a value that it finds in a damaged frame or in a request of the WAL.
 //!
 //! - [`Salvage::partial`] saves the checkpoint's records, the newer ones, and the WAL's entries after those.
 //! - [`Evidence`] checks a WAL against the other files. Every start uses it, even if nothing is damaged.
@@ -24,6 +24,8 @@ mod intact_copies;
 mod selection;
 
 mod loss;
+
+mod requests;
 
 mod anchor;
 

@@ -10,6 +10,7 @@ use super::inputs::{Damaged, Remains, Scratch};
 use super::intact_copies::Copies;
 use super::log::{BitFlips, Log};
 use super::loss::Loss;
+use super::requests::visit_puts;
 use super::selection::Selection;
 use super::wal_evidence::Evidence;
 use crate::apply::state::State;
@@ -74,8 +75,16 @@ impl<'a, D: Disk, R: Remains, S: Store> Salvage<'a, D, R, S> {
     ///
     /// Any error of the scratch store.
     pub fn checkpoint(&self) -> Result<Option<(State, Catalog)>, Fatal> {
-        let whole = self.base.as_ref().filter(|(_, selection)| selection.is_whole(&self.copies));
-        whole.map(|(meta, selection)| self.load(meta.clone(), &selection.revisions)).transpose()
+        self.whole_base().map(|(meta, selection)| self.load(meta.clone(), &selection.revisions)).transpose()
+    }
+
+    /// Whether [`Salvage::checkpoint`] has a state.
+    pub fn has_whole_checkpoint(&self) -> bool {
+        self.whole_base().is_some()
+    }
+
+    fn whole_base(&self) -> Option<&(StateMeta, Selection)> {
+        self.base.as_ref().filter(|(_, selection)| selection.is_whole(&self.copies))
     }
 
     /// Computes a state from all that is intact. It applies the WAL up to the commit index or, with
@@ -87,6 +96,8 @@ impl<'a, D: Disk, R: Remains, S: Store> Salvage<'a, D, R, S> {
     pub fn partial(mut self, takes_uncommitted: bool) -> Result<Partial, Fatal> {
         let log = Log::scan(self.member.disk, self.member.wal, BitFlips::Correct);
         let losses = log.corrected.iter().map(|id| Loss::Correction(inspect::name(*id))).collect();
+
+        self.take_lost_values_from(&log)?;
 
         // Make a valid state from the checkpoint and the records beyond it.
         let (meta, selection) = self.base.take().unwrap_or_else(|| (State::empty().to_meta(), Selection::default()));
@@ -109,6 +120,16 @@ impl<'a, D: Disk, R: Remains, S: Store> Salvage<'a, D, R, S> {
             partial.losses.push(Loss::End(partial.state.applied_index.max(log.last)));
         }
         Ok(partial)
+    }
+
+    /// Takes the values that the database has lost from the requests that have written them.
+    fn take_lost_values_from(&mut self, log: &Log<'_, D>) -> Result<(), Fatal> {
+        let lost = self.copies.heads().filter(|head| !self.copies.has_value(head.summary.revision));
+        let mut found = Vec::new();
+        visit_puts(log, 0, lost, |_, made| found.extend(made.map(|(head, record)| (head.summary.revision, record))))?;
+
+        found.into_iter().for_each(|(revision, record)| self.copies.add_value(revision, record));
+        Ok(())
     }
 
     /// Replaces the content of the scratch store with the state `meta` and the records at `revisions`, which ascend.
