@@ -77,10 +77,10 @@ pub const QUOTAS: Released =
 pub const RESTORED: Released =
     Released { archive: "manifest-3-da9677c3.tar.xz", name: "restored", revision: 1_000_000_003, hash: 0 };
 
-/// A killed member of format 5, with compacted and deleted records. Its WAL is trimmed, and alone has the last
-/// revision.
+/// A killed member of format 5, with sorted runs, a deletion and a compaction. Its WAL is trimmed, and alone has the
+/// last revision.
 pub const CHECKPOINT: Released =
-    Released { archive: "format-5-e5043cb1.tar.xz", name: "checkpoint", revision: 19, hash: 403_091_299 };
+    Released { archive: "format-5-6ba8870a.tar.xz", name: "checkpoint", revision: 116, hash: 3_563_644_694 };
 
 const THIRD: &str = "released-f07bdbdd.tar.xz";
 

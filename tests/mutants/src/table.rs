@@ -55,7 +55,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
-        &[Simulator(9, "D2"), Damage("acknowledged up to")],
+        &[Simulator(14, "D2"), Damage("acknowledged up to")],
         &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
@@ -77,7 +77,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(11, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(22, "D1"), Images("second open: corrupt WAL")],
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
@@ -147,7 +147,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "dedupe_forgotten_at_open",
         "a restored state forgets which batches it has taken",
-        &[Simulator(7, "H1")],
+        &[Simulator(12, "H1")],
         &[instead("apply/state.rs", "Windows::from_meta(meta.windows)", "Windows::from_meta(Vec::new())")],
     ),
     // The order of effects.
@@ -183,7 +183,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
-        &[Simulator(40, "raft takes a change that was checked before")],
+        &[Simulator(5, "raft takes a change that was checked before")],
         &[instead("raft/conf_changes.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
@@ -211,7 +211,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
-        &[Simulator(34, "R7")],
+        &[Simulator(8, "R7")],
         &[instead("recovery/repair.rs", "checkpoint.index() >= barrier", "checkpoint.index() > 0")],
     ),
     // Forwarding and reading.
@@ -230,7 +230,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(222, "K3")],
+        &[Simulator(386, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -331,13 +331,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "watch_cursor_reset_by_snapshot",
         "a watch goes on from now instead of from its revision",
-        &[Simulator(0, "W5")],
+        &[Simulator(3, "W5")],
         &[instead("watch/hub.rs", "if start == 0 { current + 1 } else { start }", "start.max(current + 1)")],
     ),
     mutant(
         "progress_before_events",
         "a progress notification overtakes events",
-        &[Simulator(2, "W7")],
+        &[Simulator(3, "W7")],
         &[instead(
             "watch/progress.rs",
             "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
@@ -359,7 +359,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(5, "K1")],
+        &[Simulator(22, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -375,13 +375,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "slow_watcher_skips",
         "a slow watcher goes on behind what it had no room for",
-        &[Simulator(2, "W5")],
+        &[Simulator(3, "W5")],
         &[instead("watch/deliver.rs", "self.mark_lagging(slot, missed);", "self.mark_lagging(slot, slice.end + 1);")],
     ),
     mutant(
         "future_watch_from_now",
         "a watch from a revision to come is told what comes before",
-        &[Simulator(0, "W10")],
+        &[Simulator(2, "W10")],
         &[instead(
             "watch/hub.rs",
             "if start == 0 { current + 1 } else { start }",
@@ -398,13 +398,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "writes_not_throttled",
         "writes go on at full speed however far the keeper lags",
-        &[Simulator(40, "D6")],
+        &[Simulator(37, "D6")],
         &[instead("raft/mod.rs", "!self.throttle.admits(self.now)", "false")],
     ),
     mutant(
         "peer_request_dropped",
         "a peer's request for a snapshot is forgotten if the disk is full",
-        &[Simulator(134, "V5")],
+        &[Simulator(139, "V5")],
         &[before(
             "keeper/flushing.rs",
             "self.lacks_room = !has_room;",
