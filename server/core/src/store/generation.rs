@@ -29,6 +29,9 @@ pub(super) struct Frame {
     pub(super) blocks: Range<u32>,
 }
 
+/// The content of a key frame: the head and the frame number of each record.
+type Heads = (Vec<Head>, Vec<u8>);
+
 /// The first record of a span. Each later record in the span has the next main revision, and sub-revision 0.
 #[derive(Clone, Copy, Debug)]
 struct Span {
@@ -239,7 +242,7 @@ impl Generation {
 
     /// Reads all heads of a key frame with their frame numbers, also those of dead records; `None` if the frame is
     /// damaged.
-    pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<(Vec<Head>, Vec<u8>)>, Fatal> {
+    pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<Heads>, Fatal> {
         let mut buffers = Buffers::default();
         let Some(raw) = self.read(store, Kind::Keys, frame, &mut buffers)? else { return Ok(None) };
 

@@ -128,7 +128,9 @@ impl<'a, D: Disk, R: Remains, S: Store> Salvage<'a, D, R, S> {
         let mut found = Vec::new();
         visit_puts(log, 0, lost, |_, made| found.extend(made.map(|(head, record)| (head.summary.revision, record))))?;
 
-        found.into_iter().for_each(|(revision, record)| self.copies.add_value(revision, record));
+        for (revision, record) in found {
+            self.copies.add_value(revision, record);
+        }
         Ok(())
     }
 
