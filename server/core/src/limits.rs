@@ -336,6 +336,12 @@ pub const WATCH_AHEAD_CHANGES_MAX: usize = 100_000;
 
 // Quota rules.
 
+/// A member lowers its NOSPACE once this part (1/n) of its quota has been free for [`NOSPACE_RELIEF_TIME`].
+pub const NOSPACE_ROOM_FRACTION: u64 = 20;
+
+/// How long that room must last.
+pub const NOSPACE_RELIEF_TIME: Duration = Duration::from_secs(60);
+
 /// Quota rules; a further one is refused.
 pub const QUOTA_RULES_MAX: usize = 1_024;
 

@@ -126,12 +126,7 @@ impl MemberHandle {
             };
 
             if is_raised {
-                tracing::warn!(
-                    quota,
-                    used,
-                    largest,
-                    "the quota is used up: growth is refused until NOSPACE is disarmed"
-                );
+                tracing::warn!(quota, used, largest, "the quota is used up: NOSPACE is raised, and growth is refused");
             } else {
                 tracing::warn!(
                     quota,

@@ -1,7 +1,7 @@
 //! The quota on live bytes. A request that needs more space is checked before it is proposed, never when it is applied.
 //!
-//! A member above its quota raises the alarm NOSPACE. The alarm is replicated: until an operator disarms it, every
-//! member refuses such requests.
+//! A member above its quota raises the alarm NOSPACE. The alarm is replicated: every member refuses such requests,
+//! until an operator disarms it, or the member that has raised it has had room for a while.
 //!
 //! Since the alarm stops the whole cluster, only a quota that the operator has set may raise it:
 //!
@@ -18,16 +18,20 @@ use crate::storage::space::{Space, capacity};
 use mechi_core::auth::Caller;
 use mechi_core::command::quota_cost;
 use mechi_core::outcome::Error;
+use mechi_core::quota::relief::{self, Relief};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
 use pb::alarm_request::AlarmAction;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The pause before a failed proposal of the alarm is repeated, for example while there is no leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
+
+/// The time between two checks whether the alarm can end.
+const RELIEF_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Checks requests that need more space; cheap to clone.
 #[derive(Clone)]
@@ -163,20 +167,53 @@ impl QuotaGuard {
         Err(Error::NoSpace)
     }
 
-    /// Raises NOSPACE whenever the applied data is above the quota; runs until it is dropped.
+    /// Raises and lowers this member's NOSPACE; runs until it is dropped.
+    pub async fn tend_alarm(self, driver: DriverHandle, progress: Arc<Progress>) {
+        tokio::join!(self.guard_applied(&driver, &progress), self.lower_when_relieved(&driver, &progress));
+    }
+
+    /// Raises NOSPACE whenever the applied data is above the quota.
     ///
     /// [`QuotaGuard::admit`] is not enough, since other members admit requests by their own quota, which may be larger.
-    pub async fn guard_applied(self, driver: DriverHandle, progress: Arc<Progress>) {
+    async fn guard_applied(&self, driver: &DriverHandle, progress: &Progress) {
         loop {
             progress.quota_exceeded.notified().await;
 
             let extra_bytes = 0;
             while self.is_alarm_due(extra_bytes) {
-                if !self.raise(&driver, extra_bytes).await {
+                if !self.raise(driver, extra_bytes).await {
                     tokio::time::sleep(RAISE_RETRY).await;
                 }
             }
         }
+    }
+
+    async fn lower_when_relieved(&self, driver: &DriverHandle, progress: &Progress) {
+        let (began, mut relief) = (Instant::now(), Relief::default());
+        loop {
+            tokio::time::sleep(RELIEF_CHECK_PAUSE).await;
+            let is_needless = progress.is_out_of_space.load(Relaxed) && self.is_alarm_needless();
+
+            // An attempt fails without a quorum, which is reported elsewhere. The next check repeats it.
+            if relief.observe(began.elapsed(), is_needless) && self.lower_if_needless(driver).await == Ok(true) {
+                tracing::info!(quota = self.alarm_bytes(), "the quota has room again: this member's NOSPACE has ended");
+            }
+        }
+    }
+
+    /// Whether this member has raised NOSPACE, and has room again.
+    fn is_alarm_needless(&self) -> bool {
+        let state = self.0.reads.state.read();
+        state.alarms.is_for_quota(self.0.member_id) && relief::has_room(state.mvcc.live_bytes(), self.alarm_bytes())
+    }
+
+    /// Lowers this member's NOSPACE if it is needless in the cluster's current state. Returns whether it did.
+    async fn lower_if_needless(&self, driver: &DriverHandle) -> Result<bool, Error> {
+        driver.read().await?;
+        if !self.is_alarm_needless() {
+            return Ok(false);
+        }
+        self.propose_alarm(driver, AlarmAction::Deactivate).await.map(|()| true)
     }
 
     /// Reads the usage under the state's lock.
@@ -214,13 +251,12 @@ impl QuotaGuard {
         if !self.is_alarm_due(cost) {
             return Ok(false);
         }
+        self.propose_alarm(driver, AlarmAction::Activate).await.map(|()| true)
+    }
 
-        let alarm = pb::AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id: self.0.member_id,
-            alarm: pb::AlarmType::Nospace as i32,
-        };
-        driver.propose(&Caller::Member, Request::Alarm(alarm)).await?;
-        Ok(true)
+    async fn propose_alarm(&self, driver: &DriverHandle, action: AlarmAction) -> Result<(), Error> {
+        let alarm = pb::AlarmType::Nospace.into();
+        let request = pb::AlarmRequest { action: action.into(), member_id: self.0.member_id, alarm };
+        driver.propose(&Caller::Member, Request::Alarm(request)).await.map(drop)
     }
 }

@@ -1,7 +1,8 @@
-//! The quota on live bytes: above it, writes that need space are refused until NOSPACE is disarmed; those that free
+//! The quota on live bytes: above it, writes that need space are refused until NOSPACE ends; those that free
 //! space never are.
 
 use bytes::Bytes;
+use mechi_core::limits::NOSPACE_RELIEF_TIME;
 use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::process::{Kind, Server, http_get};
 use mechi_harness::wait::until;
@@ -9,6 +10,7 @@ use mechi_harness::wire::{metric, put_op};
 use mechi_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
+use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
 const QUOTA: u64 = 2 << 20;
@@ -74,7 +76,7 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
     let now = client.delete("grow").await.expect("deletes");
     client.kv.compact(pb::CompactionRequest { revision: now, physical: true }).await.expect("compacts");
 
-    // There is space again, but the alarm remains until an operator disarms it.
+    // There is space again, but the alarm remains for a minute, unless an operator disarms it.
     assert_full(client.put("grow", VALUE).await);
     assert_full(client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 1_000, id: 8 }).await);
     assert_eq!(client.alarms().await.expect("lists"), raised);
@@ -96,6 +98,50 @@ async fn growth_stops_at_the_quota_until_the_alarm_is_disarmed() {
     while client.put("grow", VALUE).await.is_ok() {}
     while client.put("grow", Bytes::new()).await.is_ok() {}
     assert_eq!(client.alarms().await.expect("lists"), raised);
+}
+
+/// A member that has raised NOSPACE.
+async fn full() -> Server {
+    let (server, mut client) = Server::mechi(&[&format!("--quota-backend-bytes={QUOTA}")]).connected().await;
+    while client.put("grow", VALUE).await.is_ok() {}
+    assert_eq!(client.alarms().await.expect("lists").len(), 1);
+    server
+}
+
+async fn free(server: &Server) {
+    let mut client = server.client().await;
+    let revision = client.delete("grow").await.expect("deletes");
+    client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.expect("compacts");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nospace_ends_after_a_minute_with_room_unless_a_client_has_raised_it() {
+    let (still_full, by_hand, freed, mut enlarged) = tokio::join!(full(), full(), full(), full());
+    let mut client = by_hand.client().await;
+    let pb::AlarmMember { member_id, alarm } = client.alarms().await.expect("lists")[0];
+    let raise = pb::AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm };
+    client.maintenance.alarm(raise).await.expect("raises");
+    free(&by_hand).await;
+
+    let began = Instant::now();
+    free(&freed).await;
+    enlarged.must_stop();
+    enlarged.flags.push(format!("--quota-backend-bytes={}", 2 * QUOTA));
+    enlarged.spawn().expect("starts again");
+
+    tokio::time::sleep(NOSPACE_RELIEF_TIME - Duration::from_secs(10)).await;
+    for server in [&freed, &enlarged] {
+        let mut client = server.client().await;
+        until("puts are taken again", async || client.put("grow", VALUE).await).await;
+        assert!(began.elapsed() >= NOSPACE_RELIEF_TIME);
+        assert_eq!(client.alarms().await.expect("lists"), []);
+        server.log_with("NOSPACE has ended");
+    }
+
+    // These have waited longer than the others.
+    for server in [&still_full, &by_hand] {
+        assert_full(server.client().await.put("small", "").await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

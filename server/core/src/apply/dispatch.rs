@@ -25,8 +25,14 @@ pub(super) struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    /// Applies a request whose author is permitted to make it.
-    pub(super) fn apply(&mut self, state: &mut State, request: &Request, out: &mut Outcomes) -> Answered<Response> {
+    /// Applies a request whose author is permitted to make it. `by_member` is that author, unless it is a client.
+    pub(super) fn apply(
+        &mut self,
+        state: &mut State,
+        request: &Request,
+        by_member: Option<u64>,
+        out: &mut Outcomes,
+    ) -> Answered<Response> {
         if is_refused_while_corrupt(request) && state.alarms.is_raised(pb::AlarmType::Corrupt) {
             return Ok(Err(Error::Corrupt));
         }
@@ -51,7 +57,7 @@ impl Dispatcher<'_> {
             Request::LeaseCheckpoint(checkpoint) => lease::checkpoint(state, checkpoint, out),
 
             // Alarms and quota rules.
-            Request::Alarm(alarm) => Ok(Response::Alarm(state.alarms.apply(alarm, out))),
+            Request::Alarm(alarm) => Ok(Response::Alarm(state.alarms.apply(alarm, by_member, out))),
             Request::QuotaSet(set) => {
                 let rule = set.rule.clone().unwrap_or_default();
                 state.quotas.set(&rule).map(|()| Response::Internal)

@@ -148,7 +148,7 @@ fn apply_batch(
 
         let revision_before = state.mvcc.revision();
         let outcome = match permit(&state.auth, &state.leases, Caller::of(command), request) {
-            Ok(()) => dispatcher.apply(state, request, out)?,
+            Ok(()) => dispatcher.apply(state, request, command.internal.then_some(batch.member), out)?,
             Err(error) => Err(error),
         };
 

@@ -159,6 +159,7 @@ impl State {
             cluster_id: self.cluster_id,
             leases: self.leases.to_meta(),
             alarms: self.alarms.list(pb::AlarmType::None),
+            quota_alarms: self.alarms.quota_alarms(),
             members: self.members.values().cloned().collect(),
             windows: self.windows.to_meta(),
             conf_state: Some(self.conf.to_meta()),
@@ -187,7 +188,7 @@ impl State {
         Ok(Self {
             mvcc,
             leases: Leases::from_meta(meta.leases)?,
-            alarms: Alarms::from_meta(meta.alarms)?,
+            alarms: Alarms::from_meta(meta.alarms, meta.quota_alarms)?,
             members: meta.members.into_iter().map(|member| (member.id, member)).collect(),
             members_removed: meta.members_removed.into_iter().collect(),
             conf: Configuration::from_meta(&meta.conf_state.unwrap_or_default())?,

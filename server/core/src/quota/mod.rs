@@ -10,6 +10,8 @@
 //! - Kubernetes needs puts to delete an object (`deletion`). Such puts may exceed a limit, but only within the budgets
 //!   that [`write_rate`] and `overdraft` keep.
 //! - [`usage`] reports how much of each limit is used.
+//!
+//! The quota of the whole store is a member's own setting. [`relief`] says when its alarm ends.
 
 mod deletion;
 pub mod growth;
@@ -17,6 +19,7 @@ mod limits;
 pub mod write_rate;
 mod overdraft;
 pub mod usage;
+pub mod relief;
 
 use crate::limits::QUOTA_RULES_MAX;
 use crate::outcome::Error;

@@ -121,7 +121,7 @@ impl MemberHandle {
     /// Outside of a tokio runtime.
     pub fn new(inner: Inner) -> Self {
         inner.progress.quota.store(inner.quota.alarm_bytes(), Relaxed);
-        let guard_quota = inner.quota.clone().guard_applied(inner.driver.clone(), inner.progress.clone());
+        let guard_quota = inner.quota.clone().tend_alarm(inner.driver.clone(), inner.progress.clone());
         let mut stopping = inner.stopping.clone();
 
         let handle = Self(Arc::new(inner));

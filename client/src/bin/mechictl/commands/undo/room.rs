@@ -39,7 +39,7 @@ pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), Stri
     };
 
     if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
-        return Err(format!("the alarm NOSPACE is raised, so puts are refused until it is disarmed. {ADVICE}"));
+        return Err(format!("the alarm NOSPACE is raised, so puts are refused. {ADVICE}"));
     }
 
     // A server without a quota reports 0, and so does etcd before 3.6.
