@@ -442,7 +442,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(54, "D7")],
+        &[Simulator(74, "V10")],
         &[instead(
             "raft/disk_room.rs",
             "self.take_report(sender, Report::of(message))",
