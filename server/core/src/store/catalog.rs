@@ -33,7 +33,8 @@ const DEAD_FRACTION: u64 = 32;
 pub struct Sizes {
     /// Bytes of a frame before compression; a larger record gets a frame of its own.
     pub frame_bytes: usize,
-    /// Bytes of a run, whose records are sorted by key; a larger record gets a run of its own. At most 100 frames.
+    /// Bytes of a run, whose records are sorted by key; a larger record gets a run of its own. It must not
+    /// exceed 100 times `frame_bytes`, since one byte numbers the frames of a run.
     pub run_bytes: usize,
     /// Bytes of a full generation while the database is small.
     pub generation_bytes: u64,
@@ -147,7 +148,7 @@ impl Catalog {
         self.open.as_ref().map_or(0, Writer::unwritten_bytes)
     }
 
-    /// Writes these records.
+    /// Writes the records that were appended, so that they can be read.
     pub fn end_run(&mut self, store: &impl Store) -> Result<(), Fatal> {
         self.open.as_mut().map_or(Ok(()), |writer| writer.end_run(store))
     }
@@ -282,7 +283,7 @@ impl Catalog {
             return Ok(wanted.map(|(_, head)| head).collect());
         }
 
-        // The key frame is damaged, so read the value frames instead. The scrubber repairs damage.
+        // The key frame is damaged or not written yet, so try the value frames. The scrubber repairs damage.
         let (entries, _) = generation.read_run(store, first)?.unwrap_or_default();
         Ok(entries.into_iter().map(Head::from).collect())
     }

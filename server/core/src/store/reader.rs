@@ -94,14 +94,14 @@ impl Generation {
     }
 
     /// Adds the reads for those `wanted` records that are live. They come with their numbers, which ascend, and belong
-    /// to the written run of record `member`.
+    /// to the written run that contains record `first`.
     fn plan<'a>(
         &'a self,
-        member: u32,
+        first: u32,
         wanted: impl Iterator<Item = (u32, Wanted)>,
         reads: &mut Vec<FrameRead<'a>>,
     ) -> Result<(), Fatal> {
-        let (_, first_frame) = self.run_of(member).expect("the run is written");
+        let (_, first_frame) = self.run_of(first).expect("the run is written");
         let mut by_frame: Vec<Vec<Wanted>> = Vec::new();
         for (number, wanted) in wanted.filter(|(number, _)| !self.is_dead(*number)) {
             let frame_number = self.frame_number(number);
