@@ -12,8 +12,8 @@ use super::small_buckets::{SmallBuckets, decode_number};
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::apply::state::State;
 use mechi_core::feature_level;
-use mechi_core::limits::{SLICE_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
-use mechi_core::mvcc::{Mvcc, Restored};
+use mechi_core::limits::SNAPSHOT_CHUNK_BYTES;
+use mechi_core::mvcc::{Mvcc, Restored, Retained};
 use mechi_core::outcome::Fatal;
 use mechi_core::store::{Values, Visit, entry};
 use mechi_core::types::record::Record;
@@ -65,6 +65,8 @@ pub struct Content {
     later: Vec<entry::Entry>,
     /// The revisions that were replayed from the WAL, ascending.
     later_revisions: Vec<LaterRevision>,
+    /// The changes that are not compacted, ascending; [`Content::finish`] lists them.
+    retained: Vec<entry::Summary>,
 }
 
 /// A revision, and the entry of the WAL that has made it.
@@ -136,6 +138,7 @@ impl Content {
             quota_rules: small.decode(QUOTA_RULES)?,
             later: Vec::new(),
             later_revisions: Vec::new(),
+            retained: Vec::new(),
         })
     }
 
@@ -176,7 +179,7 @@ impl Content {
         Ok(database.get(keys, &key)?.as_deref().map(Record::from_wire))
     }
 
-    /// Collects the changes from the WAL, and removes compacted revisions. No entry may be applied afterwards.
+    /// Collects the changes from the WAL, and lists the uncompacted ones. No entry may be applied afterwards.
     ///
     /// A `bump` above 0 raises the newest revision by that much, and compacts all older ones. This forces clients to
     /// reload if they have seen revisions that the restored data lacks.
@@ -191,7 +194,9 @@ impl Content {
             mvcc.compact(mvcc.revision())?;
         }
 
-        while !mvcc.sweep(i64::MAX, SLICE_KEYS_MAX).done {}
+        let mut retained = Retained::new(mvcc);
+        while retained.step(mvcc)? {}
+        (self.retained, _) = retained.finish();
         Ok(())
     }
 
@@ -235,7 +240,8 @@ impl Content {
 
     /// Passes all changes that are not compacted to `add`, in the order of their revisions, a few at a time.
     pub(super) fn changes(&self, add: impl FnMut(Vec<entry::Entry>) -> Result<()>) -> Result<()> {
-        self.changes_from(0, |entry| self.state.mvcc.holds(entry.record.key(), entry.revision), add)
+        let is_retained = |revision| self.retained.binary_search_by_key(&revision, |change| change.revision).is_ok();
+        self.changes_from(0, |entry| is_retained(entry.revision), add)
     }
 
     /// Like [`Content::changes`], but filters with `is_wanted`, and skips the database's revisions before `main`.

@@ -187,12 +187,6 @@ impl KeyEntry {
         older.get_mut(count_before.checked_sub(1)?)
     }
 
-    /// Whether it has a version at exactly `revision`.
-    pub(super) fn has(&self, revision: Revision) -> bool {
-        self.latest.revision() == revision
-            || self.older.as_ref().is_some_and(|older| older.binary_search_by_key(&revision, Version::revision).is_ok())
-    }
-
     /// The version at exactly `revision`.
     pub(super) fn exact_mut(&mut self, revision: Revision) -> Option<&mut Version> {
         if self.latest.revision() == revision {

@@ -180,11 +180,6 @@ impl Mvcc {
         version.map(|version| version.stamp).unwrap_or_default()
     }
 
-    /// Whether the index still contains the version of `key` at exactly `revision`.
-    pub fn holds(&self, key: &[u8], revision: Revision) -> bool {
-        self.keys.get(key).is_some_and(|entry| entry.has(revision))
-    }
-
     /// All versions of `key` that are not swept, the newest last.
     pub fn versions(&self, key: &[u8]) -> Vec<(Item, Stamp)> {
         let versions = self.keys.get(key).into_iter().flat_map(KeyEntry::versions);

@@ -60,6 +60,11 @@ fn etcd_history() -> Mvcc {
     mvcc
 }
 
+/// Whether the index still contains the version of `key` at exactly `revision`.
+fn holds(mvcc: &Mvcc, key: &[u8], revision: Revision) -> bool {
+    mvcc.versions(key).iter().any(|(item, _)| item.mod_revision == revision)
+}
+
 #[test]
 fn hash_kv_equals_etcds_on_a_store_that_was_never_compacted() {
     let mvcc = etcd_history();
@@ -228,8 +233,8 @@ fn the_log_keeps_changes_that_are_not_flushed_or_not_swept() {
     mvcc.compact(4_000).unwrap();
     while !mvcc.sweep(i64::MAX, 1_000).done {}
     assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 2, "the store has nothing yet");
-    assert!(!mvcc.holds(b"k", Revision::new(2, 0)));
-    assert!(mvcc.holds(b"k", Revision::new(4_000, 0)));
+    assert!(!holds(&mvcc, b"k", Revision::new(2, 0)));
+    assert!(holds(&mvcc, b"k", Revision::new(4_000, 0)));
     mvcc.set_flushed(3_000);
     while !mvcc.sweep(i64::MAX, 1_000).done {}
     assert_eq!({ mvcc.changes(0).next().unwrap().revision.main }, 3_001);

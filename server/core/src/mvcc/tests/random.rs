@@ -240,7 +240,7 @@ impl Run {
         assert_eq!(got.len(), want.len());
         for (change, event) in got.iter().zip(want) {
             self.model.check_change(change, event);
-            assert!(self.mvcc.holds(&event.key, event.at));
+            assert!(super::holds(&self.mvcc, &event.key, event.at));
         }
     }
 
