@@ -5,6 +5,7 @@
 //! an interrupted attempt has left there.
 
 use super::database::Content;
+use super::limits::QUEUED_BATCHES_MAX;
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
@@ -149,9 +150,6 @@ impl Place {
 
 /// Reads the records of `content`, while another thread writes them to the empty `store`.
 fn copy_records(content: &Content, store: &SledStore) -> Result<Filling> {
-    /// The reader waits once it is this many batches ahead.
-    const QUEUED_BATCHES_MAX: usize = 2;
-
     let (batches_tx, batches) = mpsc::sync_channel::<Vec<Entry>>(QUEUED_BATCHES_MAX);
     let write = move || {
         let mut filling = Filling::new(Sizes::default());

@@ -8,6 +8,9 @@ pub(super) const SMALL_BUCKETS_BYTES_MAX: usize = 1 << 30;
 /// Bytes by which the entries of a WAL may grow the state in memory; more are refused.
 pub(super) const REPLAY_BYTES_MAX: u64 = 2 * mechi_etcd::limits::TAIL_BYTES_MAX;
 
+/// Batches of records that an import has read and not yet written; its reader then waits.
+pub(super) const QUEUED_BATCHES_MAX: usize = 2;
+
 /// The total size of the keys that WAL entries name after a preparation. Above it, a takeover reads the whole database
 /// instead of only the changes.
 pub(super) const TOUCHED_BYTES_MAX: usize = 256 << 20;
