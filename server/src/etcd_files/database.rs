@@ -179,7 +179,7 @@ impl Content {
         Ok(database.get(keys, &key)?.as_deref().map(Record::from_wire))
     }
 
-    /// Collects the changes from the WAL, and lists the uncompacted ones. No entry may be applied afterwards.
+    /// Collects the changes from the WAL, and lists all that no compaction removes. No entry may be applied afterwards.
     ///
     /// A `bump` above 0 raises the newest revision by that much, and compacts all older ones. This forces clients to
     /// reload if they have seen revisions that the restored data lacks.
