@@ -40,9 +40,6 @@ pub const KEEPS_PAGES_WRITES_MIN: f64 = 2_000.0;
 /// asked to free them at this interval.
 pub const TIDY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The part (1/n) of `--memory-limit` for the key index and cached values; above it, values are evicted.
-pub const RESIDENT_MEMORY_SHARE: u64 = 2;
-
 // Certificates.
 
 /// Days that a certificate can be valid; more are refused.
@@ -132,38 +129,35 @@ pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
 /// The burst allowance of [`LIST_BYTES_PER_SECOND`], as a time at that rate. It keeps short lists from waiting.
 pub const LIST_BURST: Duration = Duration::from_millis(250);
 
-// The response budget.
+// The pool of clients' requests and responses.
 
-/// The response budget: the part (1/n) of `--memory-limit` for all responses that wait for their clients.
-pub const UNSENT_MEMORY_SHARE: u64 = 4;
+/// The part (1/n) of the pool that requests leave free for the first large write of each connection.
+pub const POOL_MARGIN_FRACTION: usize = 8;
 
-/// The largest size of the response budget.
-pub const UNSENT_BYTES_MAX: usize = 256 << 20;
-
-/// A response of up to this many bytes is normally not charged to the budget, since the state of its call takes as
+/// A response of up to this many bytes is normally not charged to the pool, since the state of its call takes as
 /// much memory anyway.
 pub const UNSENT_TINY_BYTES: usize = 4 << 10;
 
 /// A response of up to this many bytes does not wait behind the larger ones of its connection.
 pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
 
-/// Bytes of small responses that a connection may always hold while the budget is not used up. It may hold the same
+/// Bytes of small responses that a connection may always hold while the pool is not used up. It may hold the same
 /// amount of large responses.
 pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
 
 /// Responses are sent in pieces of this size. Each piece that a connection sends counts as progress.
 pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
 
-/// When the budget has no room for a range response, the response is sent in pieces of this size.
+/// When the pool has no room for a range response, the response is sent in pieces of this size.
 pub const WINDOWED_PIECE_BYTES: usize = 64 << 10;
 
 /// Pieces of [`WINDOWED_PIECE_BYTES`] that one connection may hold; further ones wait for its socket.
 pub const WINDOWED_PIECES_MAX: usize = 2;
 
-/// Unsent bytes in one client's socket, as a part (1/n) of the response budget; then writes to the socket wait.
+/// Unsent bytes in one client's socket, as a part (1/n) of the pool; then writes to the socket wait.
 pub const SOCKET_UNSENT_SHARE: usize = 512;
 
-/// Unsent bytes in one client's socket, however large the response budget is.
+/// Unsent bytes in one client's socket, however large the pool is.
 pub const SOCKET_UNSENT_BYTES_MAX: usize = 128 << 10;
 
 /// The largest field that the JSON gateway translates in one step. It translates a larger one in parts.
@@ -174,18 +168,16 @@ pub const JSON_STEP_BYTES_MAX: usize = 16 << 10;
 /// After this time without progress, a connection counts as stalled, and may be closed.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Above this percentage of its cgroup's or machine's memory, a member closes all stalled connections.
+/// Above this percentage of its cgroup's or machine's memory, a member closes stalled connections.
 pub const MEMORY_SHORT_PERCENT: u64 = 75;
 
 /// Above this percentage, memory is critical: the rest is needed for the program's code and the page cache.
+/// The member then also closes connections that are not stalled.
 pub const MEMORY_CRITICAL_PERCENT: u64 = 85;
 
-/// Replaces [`STALL_TIME_MAX`] while memory is critical.
-pub const STALL_CRITICAL_TIME_MAX: Duration = Duration::from_millis(500);
-
-/// The part (1/n) of the cgroup's or machine's memory that connections and open calls may take while memory is
-/// critical; above that, connections are closed.
-pub const CALLS_MEMORY_SHARE: u64 = 8;
+/// The part (1/n) of the cgroup's or machine's memory that connections may take while memory is short. Within it they
+/// are not the cause of the shortage, and closing them would only add an outage.
+pub const CONNECTIONS_MEMORY_SHARE: u64 = 8;
 
 /// The estimated memory of an open call or a watch stream.
 pub const CALL_BYTES: u64 = 12 << 10;
@@ -196,7 +188,7 @@ pub const CONNECTION_BYTES: u64 = 48 << 10;
 /// The time between two checks of the memory.
 pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time between two checks while memory is short, or the response budget is used up.
+/// The time between two checks while memory is short, or the pool is used up.
 pub const MEMORY_CHECK_TIGHT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Memory is checked early when the number of connections, or of open calls on one connection, has grown by this much.
@@ -287,6 +279,15 @@ pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes of two WAL segments on a large disk.
 pub const TWO_SEGMENTS_BYTES_MAX: u64 = 64 << 20;
 
+/// With fewer free inodes, a disk counts as full. A generation takes five, and a checkpoint two.
+pub const FREE_INODES_MIN: u64 = 16;
+
+/// The time between two trials of how much space a file system grants, and between two starts on a full disk.
+pub const SPACE_TRIAL_PAUSE: Duration = Duration::from_secs(1);
+
+/// If such a trial does not get this many bytes, the free space counts as 0.
+pub const SPACE_TRIAL_BYTES_MIN: u64 = 256 << 10;
+
 /// Bytes of two WAL segments on the smallest disk.
 pub const TWO_SEGMENTS_BYTES_MIN: u64 = 1 << 20;
 
@@ -361,7 +362,7 @@ pub const STORE_CACHE_TRIM_BYTES_MIN: u64 = 4 << 20;
 pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
 
 /// For a large database, the caches may exceed [`STORE_CACHE_BYTES_MAX`], up to this part (1/n) of its size. Their
-/// bound is at most an eighth of `--memory-limit`.
+/// bound is at most their share of `--memory-limit`.
 pub const STORE_CACHE_FRACTION: u64 = 64;
 
 // The keeper and its scrubber.

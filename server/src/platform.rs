@@ -48,6 +48,11 @@ mod system {
         let _ = fadvise(file, offset, Some(bytes), Advice::WillNeed);
     }
 
+    /// Whether the file is on ext4 or XFS, whose first write to an allocated block costs more than later ones.
+    pub fn overwrites_in_place(file: &File) -> bool {
+        rustix::fs::fstatfs(file).is_ok_and(|reported| [0xEF53, 0x5846_5342].contains(&reported.f_type))
+    }
+
     /// The id of this boot of the machine.
     pub fn boot_id() -> Option<String> {
         Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
@@ -85,7 +90,7 @@ mod system {
     /// Configures a TCP socket so that closing it resets the connection and frees the send queue. Errors are ignored.
     #[allow(unsafe_code)]
     pub(crate) fn reset_at_close(socket: RawFd) {
-        // SAFETY: the descriptor is open. `response_budget::Socket` calls this under a lock, which the connection takes
+        // SAFETY: the descriptor is open. `pool::Socket` calls this under a lock, which the connection takes
         // before it closes the descriptor.
         let socket = unsafe { BorrowedFd::borrow_raw(socket) };
         let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
@@ -166,6 +171,10 @@ mod system {
     pub fn disable_readahead(_: &File) {}
 
     pub fn read_ahead(_: &File, _: u64, _: NonZeroU64) {}
+
+    pub fn overwrites_in_place(_: &File) -> bool {
+        false
+    }
 
     pub fn boot_id() -> Option<String> {
         sysctl("kern.bootsessionuuid")

@@ -8,10 +8,10 @@ const FLAT: f64 = 0.10;
 /// The accepted disk space, as a multiple of the live data: once for the database, and once for all other files.
 const DISK: f64 = 4.0;
 
-/// The same for all files together, which peak at different times: the formula of docs/operate/sizing.md.
+/// The same for all files together, which peak at different times.
 const DISK_IN_ALL: f64 = 7.0;
 
-/// The fixed part of that formula, which is mostly the WAL and its reserve.
+/// The fixed part of that bound, which is mostly the WAL and its reserve.
 const DISK_FIXED_BYTES: f64 = (500 << 20) as f64;
 
 /// From so much live data on, the multiples hold without the fixed part. A million keys have more.

@@ -114,8 +114,6 @@ pub enum Effect {
         index: Index,
         /// That entry's term.
         term: Term,
-        /// Whether the quorum commits without the receiver, which must then keep room on its disk for a later snapshot.
-        keeps_reserves: bool,
     },
     /// This member's state differs from that of a majority of the voters.
     Diverged {

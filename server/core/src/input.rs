@@ -15,42 +15,37 @@ pub struct Ticket(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// How much a member may still write, as the [`crate::keeper`] of its files reports it. All sizes are bytes.
+/// How much a member may still write, as the [`crate::keeper`] of its files reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// How much may be appended in total. Appends are throttled as this shrinks. It respects both the bound on the size
-    /// of the member's files and the free disk space. While `is_short`, it includes reserved space, so that deletes can
-    /// pass.
+    /// The bytes that may be appended before the next report. The last entry may exceed them.
     pub writable: u64,
-    /// How much may be appended by commands that add data. It depends only on the free disk space outside the reserves,
-    /// and is 0 while `is_short`.
-    pub growth: u64,
-    /// Whether disk space is so short that commands which need more of it are refused.
-    pub is_short: bool,
-    /// All the disk space that the member could still use, including the reserves.
-    pub usable: u64,
-    /// The disk space that a peer's snapshot could take. That snapshot replaces the unflushed changes, so this includes
-    /// the space that `usable` sets aside for their flush.
-    pub installable: u64,
-    /// The size of a snapshot of the member's data.
-    pub snapshot: u64,
-    /// The last entry that was applied when the keeper measured. The sizes do not allow for later entries.
+    /// The [step](crate::keeper::Budget::step) of the member's budget.
+    pub step: u64,
+    /// Which commands that add data it takes.
+    pub fill: Fill,
+    /// The last entry that was applied when the keeper measured. `writable` does not allow for later entries.
     pub applied: Index,
 }
 
 impl Default for Room {
     /// Room without a limit.
     fn default() -> Self {
-        Self {
-            writable: u64::MAX,
-            growth: u64::MAX,
-            is_short: false,
-            usable: u64::MAX,
-            installable: u64::MAX,
-            snapshot: 0,
-            applied: Index::MAX,
-        }
+        Self { writable: u64::MAX, step: u64::MAX, fill: Fill::Roomy, applied: Index::MAX }
     }
+}
+
+/// How full a member is. At each level, it also refuses what it refuses at the lower ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fill {
+    /// It takes *growth*: the commands that add data.
+    Roomy,
+    /// It refuses growth from clients.
+    Short,
+    /// It takes no growth from its leader either, and so falls behind until it has room again.
+    Full,
+    /// Its own data is too large for its disk. It gets room again only from the snapshot of a smaller state.
+    Outgrown,
 }
 
 /// What the server tells the member.

@@ -396,10 +396,6 @@ pub const WAL_RESERVE_SEGMENTS: usize = 2;
 /// Trimmed log segments kept beyond the reserve to be written again; more are removed.
 pub const WAL_RECYCLED_SEGMENTS: usize = 1;
 
-/// The disk space used in addition to database and log, in segments: the reserve, a recycled one, and the ballast,
-/// which is as large as two.
-pub const DISK_OVERHEAD_SEGMENTS: u64 = (WAL_RESERVE_SEGMENTS + WAL_RECYCLED_SEGMENTS) as u64 + 2;
-
 /// Bytes of log between two samples of the log's size. This is the accuracy of `Wal::bytes_since`.
 pub const WAL_SAMPLE_BYTES: u64 = 64 << 10;
 
@@ -498,50 +494,25 @@ pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(5);
 /// Milliseconds between two attempts to write the log on a full disk.
 pub const DISK_FULL_RETRY_MS: u64 = 200;
 
-/// The constant term in two bounds: on the size of all of a member's files, and on the size of its WAL alone.
-pub const DISK_FIXED_BYTES: u64 = 500 << 20;
+/// The step of the [budget](crate::keeper::Budget) on all but tiny disks. A smaller one would make generations that
+/// consist mostly of their overhead.
+pub const BUDGET_STEP_BYTES_MIN: u64 = 2 << 20;
 
-/// All files together may take [`DISK_FIXED_BYTES`] plus this multiple of the peak live data. Writes slow down near
-/// that bound.
-pub const DISK_LIVE_MULTIPLE: u64 = 7;
+/// That step on a disk of 4 GiB or more.
+pub const BUDGET_STEP_BYTES_MAX: u64 = WAL_SEGMENT_BYTES;
 
-/// Like [`DISK_LIVE_MULTIPLE`], for the WAL alone, which may have a disk of its own.
-pub const WAL_LIVE_MULTIPLE: u64 = 2;
+/// The unit of the budget, however large the quota is.
+pub const BUDGET_UNIT_BYTES_MAX: u64 = GENERATION_BYTES_MAX / 2;
 
-/// How many copies of an entry's data may end up on disk: in the WAL, in the database, and in the room for a second
-/// one.
-pub const DISK_COPIES: u64 = 3;
-
-/// The live data that fits on a disk, in sixteenths of the disk's size. The database, the room for a second
-/// one and the WAL may take 3.2 times the data.
+/// The stored data that a disk holds, in sixteenths of its size. Above this, the member refuses growth.
 pub const DISK_DATA_SIXTEENTHS: u64 = 5;
+
+/// Bytes of a generation without a record: sled's empty leaves, and the least parity.
+pub const GENERATION_OVERHEAD_BYTES: u64 = 320 << 10;
 
 /// Free bytes that a write to the database needs in addition to its records. With fewer, the write waits, since sled
 /// does not survive a full disk.
 pub const STORE_SPARE_BYTES: u64 = 2 << 20;
-
-/// The ballast of an empty store; it grows with the live data up to [`BALLAST_BYTES_USUAL`].
-pub const BALLAST_BYTES_MIN: u64 = 4 << 20;
-
-/// Above this size, the ballast grows only as far as the size of a generation, so that releasing it lets a merge copy
-/// one generation.
-pub const BALLAST_BYTES_USUAL: u64 = 64 << 20;
-
-/// The ballast takes at most the disk's size divided by this number, or twice [`BALLAST_BYTES_MIN`] if that is more.
-pub const BALLAST_DISK_FRACTION: u64 = 16;
-
-/// A follower that the quorum does not need keeps room for a snapshot of 1/n of its data, so that it can catch up after
-/// a delete.
-pub const RESCUE_ROOM_FRACTION: u64 = 2;
-
-/// How long writes wait for the keeper to free disk space; then growth is refused, so that other entries can pass.
-pub const DISK_PATIENCE: Duration = Duration::from_secs(2);
-
-/// Appends are throttled so that the member's remaining room would last at least this many milliseconds.
-pub const THROTTLE_HORIZON_MS: u64 = 500;
-
-/// Milliseconds by which appends may run ahead of the rate that [`THROTTLE_HORIZON_MS`] sets.
-pub const THROTTLE_BURST_MS: u64 = 50;
 
 // Recovery and salvage.
 

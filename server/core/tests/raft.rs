@@ -5,6 +5,7 @@ mod raft_net;
 mod raft_room;
 
 use goldenscript::{Command, Context, Runner};
+use mechi_core::input::Fill;
 use mechi_core::limits::{GATHER_BYTES_MAX, LINGER_MS};
 use mechi_core::membership::Step;
 use mechi_core::types::MemberId;
@@ -122,12 +123,10 @@ impl Runner for Script {
             "put-back" => net.put_back(number()?.ok_or("put-back MEMBER")?),
             "avoid" => net.restart_avoiding(number()?.ok_or("avoid MEMBER")?, true),
             "stop-avoiding" => net.restart_avoiding(number()?.ok_or("stop-avoiding MEMBER")?, false),
-            "short" => net.set_short(number()?.ok_or("short MEMBER [USABLE]")?, number()?.unwrap_or(1)),
-            "make-room" => net.make_room(number()?.ok_or("make-room MEMBER")?),
-            "room" => {
-                let usage = "room MEMBER USABLE SNAPSHOT";
-                net.set_room(number()?.ok_or(usage)?, number()?.ok_or(usage)?, number()?.ok_or(usage)?);
-            }
+            "make-room" => net.set_fill(number()?.ok_or("make-room MEMBER")?, Fill::Roomy),
+            "short" => net.set_fill(number()?.ok_or("short MEMBER")?, Fill::Short),
+            "full" => net.set_fill(number()?.ok_or("full MEMBER")?, Fill::Full),
+            "outgrown" => net.set_fill(number()?.ok_or("outgrown MEMBER")?, Fill::Outgrown),
             "crash" => net.crash(number()?.ok_or("crash MEMBER")?),
             other => return Err(format!("unknown command {other}").into()),
         }
@@ -147,8 +146,8 @@ fn scripts() {
     }
 }
 
-/// Kills the leader, which all others see at once. Returns the members that campaigned, and the milliseconds until one of
-/// them led.
+/// Kills the leader, which all others see at once. Returns the members that campaigned, and the milliseconds until one
+/// of them led.
 fn fail_over(members: u64, seed: u64) -> (Vec<String>, u64) {
     let mut net = Net::new(members, seed);
     for _ in 0..60 {

@@ -4,6 +4,7 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod raft_net;
 
+use mechi_core::input::Fill;
 use raft_net::Net;
 use std::collections::VecDeque;
 
@@ -75,12 +76,12 @@ fn a_follower_whose_messages_are_all_late_steps_out() {
 #[test]
 fn a_short_follower_steps_out_unless_the_cluster_is_short_too() {
     let (mut net, leader, [first, second]) = three();
-    net.set_short(first, 1 << 20);
+    net.set_fill(first, Fill::Full);
     net.wait(2_000);
     assert_eq!(out(&net), [first]);
 
-    net.set_short(second, 1 << 20);
-    net.set_short(leader, 1 << 20);
+    net.set_fill(second, Fill::Full);
+    net.set_fill(leader, Fill::Full);
     net.wait(4_000);
     assert_eq!(out(&net), [0; 0], "all serve reads and deletes");
 }
@@ -88,7 +89,7 @@ fn a_short_follower_steps_out_unless_the_cluster_is_short_too() {
 #[test]
 fn a_member_returns_if_there_is_no_cluster_to_move_to() {
     let (mut net, leader, [short, other]) = three();
-    net.set_short(short, 1 << 20);
+    net.set_fill(short, Fill::Full);
     net.wait(2_000);
     assert_eq!(out(&net), [short]);
 

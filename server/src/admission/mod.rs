@@ -2,10 +2,10 @@
 //!
 //! | what a client can pile up | its bound |
 //! | --- | --- |
-//! | input that it has begun and not finished | [`request_budget`] |
-//! | requests that wait or run | [`fair_queue`] |
-//! | responses and watch events that it does not read | [`response_budget`] |
+//! | requests, and responses and watch events that it does not read | the [`pool`] of memory |
+//! | input that it has begun and not finished | also the deadline of [`request_budget`] |
+//! | requests that wait or run | also the seats of [`fair_queue`] |
 
+pub mod pool;
 pub mod request_budget;
 pub mod fair_queue;
-pub mod response_budget;

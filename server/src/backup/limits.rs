@@ -2,11 +2,6 @@
 
 use std::time::Duration;
 
-/// The size of the *tap*, the buffer of applied entries that a member keeps in memory for backups. It is also limited
-/// to an eighth of `--memory-limit`. A full tap drops its oldest entries. A backup that still needs them cannot be
-/// continued, unless they were saved in the *spool*, the overflow queue on disk.
-pub(super) const TAP_BYTES_MAX: u64 = 128 << 20;
-
 /// How far the tap may exceed its size during a burst, while entries wait to be written to the spool.
 pub(super) const TAP_SLACK_BYTES_MAX: u64 = 16 << 20;
 

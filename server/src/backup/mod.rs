@@ -55,13 +55,14 @@ mod damage_verdict;
 
 use crate::config::Config;
 use crate::config::backup::{Backups, Location};
+use crate::config::shares::Shares;
 use crate::keeper::Keeper;
 use crate::pipeline::driver::DriverHandle;
 use crate::storage::disk::RealDisk;
 use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use anyhow::{Context, Result};
-use limits::{ROUND_MAX, STOP_MAX, TAP_BYTES_MAX};
+use limits::{ROUND_MAX, STOP_MAX};
 use mechi_core::apply::state::State;
 use mechi_core::effect::RoleKind;
 use mechi_core::outcome::Fatal;
@@ -77,12 +78,6 @@ use std::time::Duration;
 use target::{Target, User};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-
-/// The tap may use 1/n of the memory limit.
-const TAP_MEMORY_DIVISOR: u64 = 8;
-
-/// The replayed state of a proof may use 1/n of the memory limit.
-const PROOF_MEMORY_DIVISOR: u64 = 4;
 
 /// How often an idle thread checks whether its member leads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -110,7 +105,7 @@ pub fn place(location: &Location) -> BackupPlace {
 /// The settings of a process that makes backups, with its key and credentials.
 pub struct Setup {
     config: Backups,
-    memory_limit: u64,
+    shares: Shares,
     target: Target,
 }
 
@@ -127,7 +122,7 @@ impl Setup {
         let key_file = backups.key_file.as_deref();
         let target = Target::open(&backups.to, key_file, User::Member, Some(note)).context("--backup-to")?;
 
-        Ok(Some(Arc::new(Self { config: backups, memory_limit: config.memory_limit, target })))
+        Ok(Some(Arc::new(Self { config: backups, shares: config.shares(), target })))
     }
 
     /// Whether the target has backups of a cluster with this id. It blocks until the target has answered.
@@ -142,8 +137,7 @@ impl Setup {
     /// Makes the tap after recovery. `state` is the recovered state, and `kept` are the log entries that are still in
     /// memory.
     pub fn tap(&self, state: &State, kept: &[Entry]) -> Arc<Tap> {
-        let bytes_max = (self.memory_limit / TAP_MEMORY_DIVISOR).min(TAP_BYTES_MAX);
-        Arc::new(Tap::new(bytes_max, state, kept))
+        Arc::new(Tap::new(self.shares.backup_tap, state, kept))
     }
 }
 

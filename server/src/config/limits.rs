@@ -164,18 +164,16 @@ pub const UNFINISHED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Each time an unfinished input has grown by this much, its [`UNFINISHED_TIMEOUT`] starts over.
 pub const UNFINISHED_STEP_BYTES: usize = 64 << 10;
 
-/// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; peers have a separate budget of half that
-/// size. At the bound, the oldest input or the growing one is given up.
-pub const UNFINISHED_MEMORY_SHARE: u64 = 4;
+/// The size of the *tap*, the buffer of applied entries that a member keeps in memory for backups. It is also limited
+/// to an eighth of `--memory-limit`. A full tap drops its oldest entries. A backup that still needs them cannot be
+/// continued, unless they were saved in the *spool*, the overflow queue on disk.
+pub const BACKUP_TAP_BYTES_MAX: u64 = 128 << 20;
 
-/// The minimum size of the budget for unfinished inputs.
-pub const UNFINISHED_BYTES_MIN: usize = 64 << 20;
+/// The largest pool for the requests, responses and sockets of clients, however high `--memory-limit` is.
+pub const POOL_BYTES_MAX: u64 = 512 << 20;
 
-/// The maximum size of the budget for unfinished inputs.
-pub const UNFINISHED_BYTES_MAX: usize = 256 << 20;
-
-/// The budget for unfinished inputs always has room for at least this many requests of `--max-request-bytes`.
-pub const UNFINISHED_REQUESTS_MIN: usize = 16;
+/// The pool always has room for this many requests of `--max-request-bytes`.
+pub const POOL_REQUESTS_MIN: u64 = 8;
 
 /// Bytes that are added to the size of each unfinished input, for the state of its call.
 pub const UNFINISHED_OVERHEAD_BYTES: usize = 8 << 10;

@@ -29,6 +29,7 @@ pub mod memory;
 pub mod notice;
 pub mod reading;
 pub mod safeguards;
+pub mod shares;
 pub mod startup;
 pub mod table;
 pub mod pasted_text;
@@ -209,6 +210,16 @@ pub enum Quota {
     Bytes(i64),
     /// No bound.
     Unlimited,
+}
+
+impl Quota {
+    /// The bound that the operator has set, if any.
+    pub fn bytes(self) -> Option<u64> {
+        match self {
+            Self::Bytes(bytes) => u64::try_from(bytes).ok().filter(|bytes| *bytes > 0),
+            Self::FromDisk | Self::Unlimited => None,
+        }
+    }
 }
 
 /// How connections are kept alive.

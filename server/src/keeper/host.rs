@@ -11,7 +11,7 @@ use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use mechi_core::apply::state::State;
 use mechi_core::input::Input;
-use mechi_core::keeper::{Event, FreeSpace, Host};
+use mechi_core::keeper::{Budget, Event, FreeSpace, Host};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Store;
@@ -38,7 +38,7 @@ pub struct Hooks {
     pub free_space: Box<dyn Fn() -> FreeSpace + Send>,
     /// Ends the member: its state or its disk can no longer be trusted.
     pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
-    /// Frees disk space by shrinking the ballast or deleting expendable files.
+    /// The budget, the ballast and the expendable files.
     pub space: Arc<Space>,
     /// The WAL, which is trimmed once a checkpoint covers it.
     pub wal: WalHandle,
@@ -103,8 +103,12 @@ impl Host for Hooks {
         (self.free_space)()
     }
 
-    fn resize_ballast(&self, bytes: u64) -> bool {
-        self.space.resize_ballast(bytes)
+    fn budget(&self) -> Budget {
+        self.space.budget()
+    }
+
+    fn resize_ballast(&self, bytes: u64) {
+        self.space.resize_ballast(bytes);
     }
 
     fn delete_evidence(&self) {
@@ -149,8 +153,9 @@ impl Host for Hooks {
             Event::Damaged(found) => damage::report(&self.metrics, found),
             Event::Unrepairable(file, error) => tracing::error!(file, %error, "a damaged file cannot be repaired yet"),
             Event::Repaired(file) => tracing::info!(file, "repaired a damaged file"),
-            Event::Short { is_short, space } => self.space.set_short(is_short, space),
-            Event::Room(room) => {
+            Event::Short(shortage) => self.space.set_shortage(shortage),
+            Event::Room { room, stored_bytes } => {
+                self.space.set_stored_bytes(stored_bytes);
                 mechi.writable_bytes.set(i64::try_from(room.writable).unwrap_or(i64::MAX));
                 self.driver.feed(Input::Room(room));
             }

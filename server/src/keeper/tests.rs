@@ -78,7 +78,7 @@ fn hooks(disk: &RealDisk, state: Arc<RwLock<State>>, database: Arc<Database>) ->
             ..FreeSpace::default()
         }),
         fatal: Arc::new(move |error| *fatal.lock() = Some(error.to_string())),
-        space: Arc::new(Space::new(disk.clone())),
+        space: Arc::new(Space::new(disk.clone(), None)),
         wal,
         driver,
         metrics: Arc::new(Metrics::new(&config, 1)),

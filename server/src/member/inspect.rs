@@ -109,7 +109,7 @@ impl MemberHandle {
             let is_raised = tokio::time::timeout(QUOTA_CHECK_PAUSE, self.0.quota.raised()).await.is_ok();
 
             let used = self.0.reads.state.read().mvcc.live_bytes();
-            let quota = self.0.quota.bytes();
+            let quota = self.0.quota.bytes(used);
             let is_above_80_percent = quota > 0 && used > quota / 5 * 4;
             let is_due =
                 is_above_80_percent && warned_at.is_none_or(|warned_at| warned_at.elapsed() >= QUOTA_WARNING_PAUSE);

@@ -6,7 +6,6 @@ use super::bootstrap::moved::Addresses;
 use super::bootstrap::outdated::{self, Position};
 use crate::config::urls::Url;
 use crate::config::{Config, memory};
-use crate::limits::RESIDENT_MEMORY_SHARE;
 use crate::storage::recovery::{self, Opened, Settings, folder};
 use crate::storage::space;
 use anyhow::Result;
@@ -91,7 +90,7 @@ pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
             memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_WINDOW_BYTES_MAX as u64),
             new_tag: Some(recovery::wal_tag::random()),
         },
-        resident_bytes: config.memory_limit / RESIDENT_MEMORY_SHARE,
+        resident_bytes: config.shares().records,
         memory_bytes: memory::total(),
         machine_boot: folder::machine_boot(),
     })

@@ -2,19 +2,18 @@
 //! closes connections that hold too much memory.
 
 use super::handle::MemberHandle;
-use crate::admission::{request_budget, response_budget};
+use crate::admission::{pool, request_budget};
 use crate::allocator;
 use crate::config::memory::Gauge;
-use crate::limits::{
-    MEMORY_CHECK_INTERVAL, MEMORY_CHECK_PAUSE_MIN, MEMORY_CHECK_TIGHT_INTERVAL, RESIDENT_MEMORY_SHARE,
-};
+use crate::config::shares::Shares;
+use crate::limits::{MEMORY_CHECK_INTERVAL, MEMORY_CHECK_PAUSE_MIN, MEMORY_CHECK_TIGHT_INTERVAL};
 use std::time::{Duration, Instant};
 
 impl MemberHandle {
     /// Checks the memory periodically; runs until it is dropped. It does not touch the disk, which may hang.
     ///
-    /// `memory_limit` and `max_request_bytes` are the values with which the member was opened.
-    pub async fn guard_memory(self, mut memory_limit: u64, max_request_bytes: usize) {
+    /// `memory_limit` is the value with which the member was opened, and `divide` gives the shares of another one.
+    pub async fn guard_memory(self, mut memory_limit: u64, divide: impl Fn(u64) -> Shares) {
         let gauge = Gauge::of_process();
         let mut elapsed = Duration::ZERO;
         loop {
@@ -23,19 +22,19 @@ impl MemberHandle {
             // If the keeper's queue is full, `resize` fails, and the next check tries again.
             if let Some(derived) = usage.derived_limit()
                 && derived != memory_limit
-                && self.0.keeper.resize(derived / RESIDENT_MEMORY_SHARE)
+                && self.0.keeper.resize(divide(derived).records)
             {
                 tracing::info!(from = memory_limit, to = derived, "the available memory has changed --memory-limit");
                 memory_limit = derived;
-                self.resize(memory_limit, max_request_bytes);
+                self.resize(memory_limit, &divide(derived));
             }
-            let is_tight = response_budget::BUDGET.shed(usage, elapsed);
+            let is_tight = pool::POOL.shed(usage, elapsed);
 
             let interval = if is_tight { MEMORY_CHECK_TIGHT_INTERVAL } else { MEMORY_CHECK_INTERVAL };
             let began = Instant::now();
             // A flood of calls could fill the memory before the interval ends. So wake up early when the number of
             // calls grows fast, but keep a minimum pause between checks.
-            if tokio::time::timeout(interval, response_budget::BUDGET.crowding()).await.is_ok() {
+            if tokio::time::timeout(interval, pool::POOL.crowding()).await.is_ok() {
                 tokio::time::sleep(MEMORY_CHECK_PAUSE_MIN).await;
             }
 
@@ -45,10 +44,9 @@ impl MemberHandle {
         }
     }
 
-    fn resize(&self, memory_limit: u64, max_request_bytes: usize) {
+    fn resize(&self, memory_limit: u64, shares: &Shares) {
         allocator::configure(memory_limit);
-        response_budget::configure(memory_limit);
-        request_budget::configure(memory_limit, max_request_bytes);
-        self.0.reads.set_cache_bytes(memory_limit / RESIDENT_MEMORY_SHARE);
+        request_budget::configure(shares);
+        self.0.reads.set_cache_bytes(shares.records);
     }
 }

@@ -66,6 +66,8 @@ pub struct Surroundings {
     pub jwt: Option<Arc<Jwt>>,
     /// The target and the key of continuous backups, if they are made.
     pub backups: Option<Arc<backup::Setup>>,
+    /// Whether a write may have failed for lack of space before this opening, whatever the disk reports.
+    pub has_met_full_disk: bool,
 }
 
 /// A member's parts, from the data directory to the handle that services use.

@@ -14,7 +14,7 @@ use super::load::{Loaded, peer_urls};
 use super::peer_callbacks::local_member;
 use super::quota::QuotaGuard;
 use super::{Member, Reopen, Surroundings, Threads};
-use crate::admission::response_budget;
+use crate::admission::pool;
 use crate::auth::Authenticator;
 use crate::backup::{self, Archive, Tap};
 use crate::config::Config;
@@ -40,9 +40,10 @@ use anyhow::{Context, Result};
 use mechi_core::apply::AnswerTo;
 use mechi_core::apply::state::State;
 use mechi_core::auth::users::Auth;
+use mechi_core::disk;
 use mechi_core::input::Input;
-use mechi_core::keeper::{MemoryBudget, Policy};
-use mechi_core::limits::{FLUSH_AGE_MAX, GRPC_OVERHEAD_BYTES, STORE_SPARE_BYTES, WATCH_AHEAD_BYTES_MAX};
+use mechi_core::keeper::{Budget, MemoryBudget, Policy};
+use mechi_core::limits::{FLUSH_AGE_MAX, FLUSH_BYTES, GRPC_OVERHEAD_BYTES, STORE_SPARE_BYTES, WATCH_TOTAL_BYTES_MAX};
 use mechi_core::member::{Member as Core, MemberConfig};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
@@ -58,16 +59,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch as signals};
 
-/// All reads together may hold up to the memory limit divided by this number.
-const READS_SHARE: u64 = 8;
-
-/// The values that are loaded ahead of lagging watchers may take the memory limit divided by this number.
-const WATCH_AHEAD_SHARE: u64 = 32;
-
-/// sled's caches may take up to the memory limit divided by this number.
-const CACHE_SHARE: u64 = 8;
-
-/// The part (1/n) of the response budget that all watch streams together may hold. Above that, the limit of each stream
+/// The part (1/n) of the pool that all watch streams together may hold. Above that, the limit of each stream
 /// is lowered.
 const WATCH_UNSENT_SHARE: usize = 4;
 
@@ -85,10 +77,12 @@ impl Member {
     /// The core refuses the loaded data, or a thread cannot be started.
     pub fn open(config: &Config, bootstrap: &Bootstrap, surroundings: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
-        response_budget::configure(config.memory_limit);
         let Opened { disk, locks, boot, state, database, wal, applied, tail, audit, .. } = opened;
         let (applied_index, _) = applied;
-        let space = Arc::new(Space::new(disk.clone()));
+        let space = Arc::new(Space::new(disk.clone(), config.quota.bytes()));
+        if surroundings.has_met_full_disk {
+            space.doubt();
+        }
 
         // The queues.
         let replies = Replies::start();
@@ -211,7 +205,7 @@ impl Parts<'_> {
         // to new members.
         let snapshot = Some(checkpoint).filter(|(index, _)| *index >= state.begins_at);
         let core = Core::new(MemberConfig {
-            replica: replica_config(config, self.id(), self.boot, &state),
+            replica: replica_config(config, self.space.budget(), self.id(), self.boot, &state),
             tail,
             applied,
             snapshot: snapshot.unwrap_or_default(),
@@ -240,8 +234,8 @@ impl Parts<'_> {
         let config = watch::Config {
             fragment_bytes: self.config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES),
             progress_interval_ms: millis(self.config.watch_progress_interval),
-            total_bytes_max: response_budget::BUDGET.bytes_max() / WATCH_UNSENT_SHARE,
-            ahead_bytes_max: WATCH_AHEAD_BYTES_MAX.min((self.config.memory_limit / WATCH_AHEAD_SHARE) as usize),
+            total_bytes_max: (pool::POOL.bytes_max() / WATCH_UNSENT_SHARE).min(WATCH_TOTAL_BYTES_MAX),
+            ahead_bytes_max: self.config.shares().watch_ahead as usize,
             ..watch::Config::default()
         };
         let header = watch::Header { cluster_id: self.settings.identity.cluster_id, member_id: self.id(), raft_term };
@@ -262,7 +256,7 @@ impl Parts<'_> {
 
         let fatal = self.fatal.clone();
         let on_fatal = Box::new(move |error| fatal(&error));
-        Watches::spawn(config, header, revision, source, self.database.clone(), deliver, on_fatal)
+        Watches::spawn(config, header, revision, source, (self.database.clone(), self.views.clone()), deliver, on_fatal)
     }
 
     fn start_keeper(&self, watches: Watches) -> io::Result<Keeper> {
@@ -290,12 +284,13 @@ impl Parts<'_> {
                 interval => interval.min(FLUSH_AGE_MAX),
             },
             checkpoint_log_bytes: self.config.snapshot_log_bytes,
-            ..Policy::for_disk(self.space.total_bytes(), self.settings.wal.segment_bytes)
+            flush_bytes: FLUSH_BYTES.min(self.space.budget().step),
+            segment_bytes: self.settings.wal.segment_bytes,
+            ..Policy::default()
         };
-        self.database.catalog.write().set_generation_bytes(policy.generation_bytes);
 
         let config = KeeperConfig {
-            cache_bytes: self.config.memory_limit / CACHE_SHARE,
+            cache_bytes: self.config.shares().store_cache,
             policy,
             scrub_period: self.config.scrub_period,
         };
@@ -337,7 +332,7 @@ impl Parts<'_> {
         );
 
         let progress = self.progress.clone();
-        let space = self.space.clone();
+        let (space, budget_of) = (self.space.clone(), self.space.clone());
         let peers_config = PeersConfig {
             cluster_id: self.settings.identity.cluster_id,
             own: MemberId(self.id()),
@@ -354,7 +349,8 @@ impl Parts<'_> {
             message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
             reserve_bytes: STORE_SPARE_BYTES,
-            free_spare: Arc::new(move |missing| space.free_spare(missing)),
+            free_spare: Arc::new(move || space.delete_evidence()),
+            budget: Arc::new(move || budget_of.budget()),
             metrics: surroundings.metrics.network.clone(),
         };
         drop(state);
@@ -372,7 +368,7 @@ impl Parts<'_> {
     ) -> MemberHandle {
         let Self { config, surroundings, .. } = self;
 
-        let budget = config.memory_limit / READS_SHARE;
+        let budget = config.shares().reads;
         let on_error = on_read_error(stopping.clone(), self.fatal.clone());
         let reads = Reads::new(self.state.clone(), self.database.clone(), self.views.clone(), budget, on_error)
             .caching_up_to(self.settings.resident_bytes);
@@ -506,7 +502,7 @@ fn request_timeout(config: &Config) -> Duration {
 }
 
 /// The core's identity and timing.
-fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> ReplicaConfig {
+fn replica_config(config: &Config, budget: Budget, own: u64, boot: u64, state: &State) -> ReplicaConfig {
     let tick = config.heartbeat_interval;
 
     ReplicaConfig {
@@ -517,25 +513,31 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         tick_ms: millis(tick),
         heartbeat_ticks: 1,
         election_ticks: ticks(config.election_timeout, tick),
-        log_window_bytes: usize::try_from(config.snapshot_log_bytes).unwrap_or(usize::MAX),
+        log_window_bytes: usize::try_from(config.snapshot_log_bytes.min(budget.generation_bytes()))
+            .unwrap_or(usize::MAX),
         append_bytes: mechi_core::limits::RAFT_MESSAGE_BYTES_MAX,
         linger_ms: mechi_core::limits::LINGER_MS,
         avoids_leadership: config.avoids_leadership,
     }
 }
 
-/// Makes the handler of fatal errors. If only the database is lost, the program restarts; after any other error, it
-/// exits.
+/// Makes the handler of fatal errors. If only the database is lost, or the disk is full, the program restarts; after
+/// any other error, it exits.
 fn on_fatal(database: Arc<Database>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
     Arc::new(move |error| {
-        let Fatal::EngineLost(why) = error else { end_process(error) };
+        let (reason, why) = match error {
+            Fatal::EngineLost(why) => (Reopen::StoreLost, why.clone()),
+            Fatal::Io { source, .. } if disk::is_full(source) => (Reopen::DiskFull, error.to_string()),
+            _ => end_process(error),
+        };
 
         // Mark the store as lost first, so that no reader and no snapshot uses a state with a partly applied entry.
         let _ = database.store.lose(why.clone());
 
         // If the channel is full, the member is about to be reopened anyway.
-        if reopen.try_send(Reopen::StoreLost).is_ok() {
-            tracing::error!(why, "{}", Reopen::StoreLost);
+        let text = reason.to_string();
+        if reopen.try_send(reason).is_ok() {
+            tracing::error!(why, "{text}");
         }
 
         // Fail the waiting proposals last. If the member is still starting, this fails its start, and the request to

@@ -5,8 +5,8 @@
 //!
 //! Since the alarm stops the whole cluster, only a quota that the operator has set may raise it:
 //!
-//! - The default quota only reports how much the disk holds. A member whose disk is almost full refuses such requests
-//!   without an alarm. The other members go on, unless a quorum is short of space; the core handles that case.
+//! - The default quota is what the disk holds. A member that has reached it, or whose disk is full, refuses such
+//!   requests without an alarm. The other members go on, unless a quorum is short of space; the core handles that case.
 //! - A member that catches up may pass through an old state above the quota. So it first waits for a read index, and
 //!   then checks the quota again.
 
@@ -14,11 +14,13 @@ use crate::config::Quota;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 use crate::read::Reads;
-use crate::storage::space::{Space, capacity};
+use crate::storage::space::Space;
+use crate::telemetry::status::Want;
 use mechi_core::auth::Caller;
 use mechi_core::command::quota_cost;
 use mechi_core::outcome::Error;
 use mechi_core::quota::relief::{self, Relief};
+use mechi_core::quota::store_quota;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
 use pb::alarm_request::AlarmAction;
@@ -62,13 +64,11 @@ struct Usage {
 impl QuotaGuard {
     /// A guard for this `quota` and for the disk's free space.
     pub fn new(quota: Quota, member_id: u64, reads: Reads, space: Arc<Space>) -> Self {
-        if let (Quota::Bytes(bytes), Some(total)) = (quota, space.total_bytes())
-            && bytes.unsigned_abs() > capacity(total)
-        {
+        let capacity = space.budget().capacity;
+        if let Some(bytes) = quota.bytes().filter(|bytes| *bytes > capacity) {
             tracing::warn!(
                 quota = bytes,
-                disk_bytes = total,
-                capacity = capacity(total),
+                capacity,
                 "--quota-backend-bytes is more than the disk holds: unless the data compresses, growth is refused \
                  for lack of space before the quota is reached"
             );
@@ -86,22 +86,19 @@ impl QuotaGuard {
         }))
     }
 
-    /// The bytes of live data that this member can hold, by its quota or else by the size of its disk; 0 if there is no
-    /// limit.
-    pub fn bytes(&self) -> u64 {
-        if self.0.quota == Quota::FromDisk {
-            self.0.space.total_bytes().map_or(0, capacity)
-        } else {
-            self.alarm_bytes()
+    /// The bytes of live data that this member can hold, by its quota or else by the size of its disk and by how well
+    /// its `live_bytes` compress; 0 if there is no limit.
+    pub fn bytes(&self, live_bytes: u64) -> u64 {
+        let capacity = self.0.space.budget().capacity;
+        if self.0.quota != Quota::FromDisk || capacity == u64::MAX {
+            return self.alarm_bytes();
         }
+        store_quota::live_capacity(capacity, live_bytes, self.0.space.stored_bytes())
     }
 
     /// The bytes of live data above which this member raises the alarm; 0 if it never does.
     pub fn alarm_bytes(&self) -> u64 {
-        match self.0.quota {
-            Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
-            Quota::FromDisk | Quota::Unlimited => 0,
-        }
+        self.0.quota.bytes().unwrap_or(0)
     }
 
     /// Requests refused since the start.
@@ -114,14 +111,14 @@ impl QuotaGuard {
         self.0.raised.notified().await;
     }
 
-    /// Whether this member's disk has no room for growth.
-    pub fn is_disk_short(&self) -> bool {
-        self.0.space.is_short()
+    /// Why this member's disk has no room for growth, if it has none.
+    pub fn want(&self) -> Option<Want> {
+        self.0.space.want()
     }
 
     /// Whether the disk has no room for growth, and this member has already refused a client for that reason.
     pub fn has_refused_for_disk(&self) -> bool {
-        self.0.refused_for_disk.load(Relaxed) && self.is_disk_short()
+        self.0.refused_for_disk.load(Relaxed) && self.0.space.is_short()
     }
 
     /// Checks a request that needs more space. Deletes, compactions and revokes always pass.
@@ -142,8 +139,10 @@ impl QuotaGuard {
 
         // Taking the state's lock could make this thread wait for apply, so first check the values that apply has
         // published. Before refusing the request, read the state itself, because a sweep may have freed space since.
-        let published =
-            Usage { live_bytes: progress.live_bytes.load(Relaxed), is_alarmed: progress.is_out_of_space.load(Relaxed) };
+        let published = Usage {
+            live_bytes: self.charged_bytes(progress.live_bytes.load(Relaxed)),
+            is_alarmed: progress.is_out_of_space.load(Relaxed),
+        };
         let usage = if published.is_alarmed || exceeds_quota(published) { self.usage() } else { published };
 
         let is_disk_short = guard.space.is_short();
@@ -204,7 +203,8 @@ impl QuotaGuard {
     /// Whether this member has raised NOSPACE, and has room again.
     fn is_alarm_needless(&self) -> bool {
         let state = self.0.reads.state.read();
-        state.alarms.is_for_quota(self.0.member_id) && relief::has_room(state.mvcc.live_bytes(), self.alarm_bytes())
+        let charged_bytes = self.charged_bytes(state.mvcc.live_bytes());
+        state.alarms.is_for_quota(self.0.member_id) && relief::has_room(charged_bytes, self.alarm_bytes())
     }
 
     /// Lowers this member's NOSPACE if it is needless in the cluster's current state. Returns whether it did.
@@ -219,7 +219,12 @@ impl QuotaGuard {
     /// Reads the usage under the state's lock.
     fn usage(&self) -> Usage {
         let state = self.0.reads.state.read();
-        Usage { live_bytes: state.mvcc.live_bytes(), is_alarmed: state.alarms.is_raised(pb::AlarmType::Nospace) }
+        let is_alarmed = state.alarms.is_raised(pb::AlarmType::Nospace);
+        Usage { live_bytes: self.charged_bytes(state.mvcc.live_bytes()), is_alarmed }
+    }
+
+    fn charged_bytes(&self, live_bytes: u64) -> u64 {
+        store_quota::charged_bytes(live_bytes, self.0.space.stored_bytes())
     }
 
     /// Whether `cost` more bytes exceed the quota, and no NOSPACE is raised.
@@ -240,7 +245,7 @@ impl QuotaGuard {
         match &result {
             Ok(true) => guard.raised.notify_one(),
             Ok(false) => {}
-            Err(error) => tracing::warn!(quota = self.bytes(), %error, "raise NOSPACE"),
+            Err(error) => tracing::warn!(quota = self.alarm_bytes(), %error, "raise NOSPACE"),
         }
         result.is_ok()
     }

@@ -22,6 +22,8 @@ pub enum Reopen {
     },
     /// A read or a write of the database has failed or hung. Its checkpoint may be intact.
     StoreLost,
+    /// A write that cannot be repeated, such as one of sled, has failed for lack of space. Nothing is damaged.
+    DiskFull,
     /// The member was removed from its cluster.
     Removed(Removal),
     /// Another cluster has the same predecessor as this member's cluster, and takes precedence.
@@ -60,6 +62,7 @@ impl fmt::Display for Reopen {
                 write!(f, "the sled database differs from the WAL at index {index}")
             }
             Self::StoreLost => write!(f, "the sled database has failed"),
+            Self::DiskFull => write!(f, "a write has failed for lack of space"),
             Self::Removed(removal) => write!(f, "this member was removed from its cluster{removal}"),
             Self::Outranked { by } => {
                 write!(f, "cluster {by:x} was made from the same cluster as this member's, and continues")

@@ -18,8 +18,7 @@ impl Peers {
     /// Lets the member `to` fetch the snapshot of the newest checkpoint, if that includes the entry at `barrier`.
     pub fn donate(&self, to: MemberId, barrier: Index) -> Option<SnapshotOffer> {
         let offered = offer::pin(&self.shared, &*self.shared.member(to)?)?;
-        let keeps_reserves = false;
-        repair::covers(offered.checkpoint(), barrier).then(|| offered.offer(keeps_reserves))
+        repair::covers(offered.checkpoint(), barrier).then(|| offered.offer())
     }
 
     /// Fetches a `snapshot` that `donor`, one of `config.others`, has pinned. Opens no other connection.

@@ -86,8 +86,6 @@ pub enum Outgoing {
         index: Index,
         /// Its term.
         term: Term,
-        /// Whether the member must keep room on its disk for a later snapshot.
-        keeps_reserves: bool,
     },
 }
 

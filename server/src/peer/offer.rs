@@ -62,7 +62,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
         let Some(request) = request else { break };
 
         // The checkpoint may be newer than the one that raft has asked for, which does no harm.
-        let offered = pin(&shared, member).map(|offered| offered.offer(request.keeps_reserves));
+        let offered = pin(&shared, member).map(|offered| offered.offer());
         let Some(offer) = offered.filter(|offer| offer.index >= request.index) else {
             report(&shared, member, request, Instant::now(), &Err("there is no such checkpoint".into()));
             continue;

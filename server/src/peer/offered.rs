@@ -26,14 +26,6 @@ pub(super) struct Offer {
     pub(super) snapshot: SnapshotOffer,
 }
 
-impl Offer {
-    /// Whether both offer the same checkpoint of the same member. One that is made again at its index is smaller.
-    pub(super) fn is_same_snapshot(&self, other: &Self) -> bool {
-        let snapshot = SnapshotOffer { keeps_reserves: other.snapshot.keeps_reserves, ..self.snapshot };
-        self.from == other.from && snapshot == other.snapshot
-    }
-}
-
 /// A pinned checkpoint, as a snapshot.
 #[derive(Debug)]
 pub(super) struct Offered {
@@ -57,10 +49,10 @@ impl Offered {
     }
 
     /// The message that offers it.
-    pub(super) fn offer(&self, keeps_reserves: bool) -> SnapshotOffer {
+    pub(super) fn offer(&self) -> SnapshotOffer {
         let meta = &self.checkpoint.meta;
         let streamed_bytes = Some(self.checkpoint.stored_live_bytes());
-        SnapshotOffer { index: meta.applied_index, term: meta.applied_term, keeps_reserves, streamed_bytes }
+        SnapshotOffer { index: meta.applied_index, term: meta.applied_term, streamed_bytes }
     }
 
     /// Makes the part with this `name`; `None` if the snapshot has no such part. This reads the disk.

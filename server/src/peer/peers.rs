@@ -22,6 +22,7 @@ use crate::tls::Tls;
 use axum::Router;
 use axum::middleware::map_request;
 use mechi_core::input::Input;
+use mechi_core::keeper::Budget;
 use mechi_core::lease::Remaining;
 use mechi_core::limits::{PEER_MESSAGE_BYTES_MAX, READ_TIMEOUT_MS};
 use mechi_core::outcome::{Error, Fatal};
@@ -72,9 +73,10 @@ pub struct PeersConfig {
     pub snapshot_silence: Duration,
     /// Bytes of the disk that a fetched snapshot must leave free, for the WAL and the database.
     pub reserve_bytes: u64,
-    /// Deletes expendable files to make room for a snapshot. If there are none, it releases the given bytes of
-    /// ballast. It returns whether it has freed any space.
-    pub free_spare: Arc<dyn Fn(u64) -> bool + Send + Sync>,
+    /// Deletes expendable files to make room for a snapshot. Returns whether it has freed any space.
+    pub free_spare: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// The budget that a fetched snapshot must fit into.
+    pub budget: Arc<dyn Fn() -> Budget + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,
 }
@@ -168,9 +170,8 @@ impl Peers {
                 (Lane::Bulk, Message::Refused(BatchRefused { boot: *boot, number: *number, why: why.clone() }))
             }
             Outgoing::Digest { index, chain } => (Lane::Bulk, Message::Digest(Digest { index: *index, chain: *chain })),
-            &Outgoing::Snapshot { index, term, keeps_reserves } => {
-                if member.offers.try_send(SnapshotOffer { index, term, keeps_reserves, streamed_bytes: None }).is_err()
-                {
+            &Outgoing::Snapshot { index, term } => {
+                if member.offers.try_send(SnapshotOffer { index, term, streamed_bytes: None }).is_err() {
                     self.report_undelivered(to, &outgoing);
                 }
                 return;

@@ -185,7 +185,7 @@ impl Puller {
         tokio::select! {
             biased;
             () = self.shared.stopped() => Err(FetchError::GivenUp("this member stops")),
-            _ = wanted.wait_for(|wanted| !wanted.as_ref().is_some_and(|offer| offer.is_same_snapshot(&self.offer))) => {
+            _ = wanted.wait_for(|wanted| wanted.as_ref() != Some(&self.offer)) => {
                 Err(FetchError::GivenUp("a newer snapshot was offered"))
             }
             done = work => Ok(done),

@@ -9,22 +9,23 @@ use super::pull::{FetchError, Puller};
 use super::shared::Shared;
 use crate::failpoint::failpoint;
 use crate::limits::{PEER_CHUNK_BYTES_MAX, PEER_MANIFEST_BYTES_MAX};
-use crate::storage::recovery::folder::{self, STORE_DIR};
-use crate::storage::recovery::{RECEIVED_DIR, free_space, remove_received};
+use crate::storage::recovery::{RECEIVED_DIR, remove_received};
 use crate::storage::space;
 use crate::storage::store::SledStore;
 use bytes::Bytes;
-use mechi_core::keeper::FetchSpace;
+use mechi_core::disk;
+use mechi_core::keeper::Policy;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::restore::Filling;
 use mechi_core::snapshot::chunk::{self, Chunk, DESCRIPTION_BYTES};
 use mechi_core::snapshot::manifest::{self, Manifest};
-use mechi_core::store::catalog::Sizes;
 use mechi_core::types::Revision;
 use mechi_proto::mechipeerpb::SnapshotOffer;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
+
+const MIB: u64 = 1 << 20;
 
 /// A chunk's description with its file.
 type Pulled = (Chunk, Bytes);
@@ -119,14 +120,18 @@ fn fill(
 ) -> Result<(), FetchError> {
     let config = &shared.config;
     let snapshot_bytes = snapshot.streamed_bytes.unwrap_or_else(|| manifest.bytes());
-    let mut need = FetchSpace::new(snapshot_bytes, manifest.tally.bytes, config.reserve_bytes);
-    let own_bytes = || folder::bytes(&config.disk.resolve(STORE_DIR));
-    ensure_free(shared, if snapshot.keeps_reserves { need.keeping_reserves(own_bytes()) } else { need })?;
+    let (budget, policy) = ((config.budget)(), Policy::default());
+    let file_bytes = policy.new_database_bytes(snapshot_bytes, &budget);
+    if let lacking @ 1.. = budget.lacks_for_snapshot(file_bytes) {
+        let why = format!("the data is more than this disk holds; it must be {} MiB larger", lacking.div_ceil(MIB));
+        return Err(FetchError::Full(why));
+    }
+    ensure_free(shared, file_bytes)?;
 
-    let mut filling = Filling::new(Sizes::default());
+    let mut filling = Filling::new(budget.sizes());
     while let Some((chunk, file)) = chunks.blocking_recv() {
-        need.advance(&chunk);
-        ensure_free(shared, need)?;
+        // Another program may have taken the space meanwhile, and sled does not survive a full disk.
+        ensure_free(shared, policy.new_database_bytes(file.len() as u64, &budget))?;
         filling.add(store, &chunk::decode_with(&chunk, &file, &chunk.name(), mechi_bulk::give_way)?)?;
     }
 
@@ -135,21 +140,16 @@ fn fill(
     Ok(filling.commit(store, manifest.meta, Some(manifest.tally))?)
 }
 
-/// Frees space until the next step of a fetch fits. Fails if the remaining steps cannot fit.
-fn ensure_free(shared: &Shared, need: FetchSpace) -> Result<(), FetchError> {
+/// Deletes expendable files until `bytes` fit on the disk, or fails.
+fn ensure_free(shared: &Shared, bytes: u64) -> Result<(), FetchError> {
     let config = &shared.config;
-    while let Some(size) = space::size_of(config.disk.root()) {
-        // A ballast that cannot be measured is not counted on.
-        let ballast_bytes = free_space::ballast_bytes(&config.disk).ok().flatten().unwrap_or(0);
-        let release_bytes = need.ballast_to_release(size.free, ballast_bytes);
-        if release_bytes == Some(0) {
-            break;
-        }
-
-        // If even the whole ballast would not suffice, it stays, and only expendable files can help.
-        let has_freed = (config.free_spare)(release_bytes.unwrap_or(0));
-        if !has_freed {
-            return Err(FetchError::Full(format!("{} bytes must be free, and {} are", need.total_bytes(), size.free)));
+    let needed_bytes = bytes.saturating_add(config.reserve_bytes);
+    while let Some(size) = space::size_of(config.disk.root()).filter(|size| size.free < needed_bytes) {
+        if !(config.free_spare)() {
+            return Err(FetchError::Full(format!(
+                "{} MiB more must be free",
+                (needed_bytes - size.free).div_ceil(MIB)
+            )));
         }
     }
     Ok(())
@@ -157,6 +157,9 @@ fn ensure_free(shared: &Shared, need: FetchSpace) -> Result<(), FetchError> {
 
 impl From<Fatal> for FetchError {
     fn from(error: Fatal) -> Self {
-        Self::Failed(error.to_string())
+        match &error {
+            Fatal::Io { source, .. } if disk::is_full(source) => Self::Full(error.to_string()),
+            _ => Self::Failed(error.to_string()),
+        }
     }
 }

@@ -191,31 +191,29 @@ impl WalThread {
     /// shuts down (see [`allow_exit_on_full_disk`]).
     fn append(&mut self, records: &[Record]) -> Result<Append, Fatal> {
         let mut has_waited = false;
-        while self.try_append(records)? == Append::DiskFull {
+        while let Some(refusal) = self.try_append(records)? {
             if self.queue.is_asked_to_end() && MAY_EXIT_ON_FULL_DISK.load(Ordering::Relaxed) {
                 tracing::warn!("the disk is full: the WAL ends without its last records, which are not acknowledged");
                 return Ok(Append::DiskFull);
             }
-            if !has_waited {
-                has_waited = true;
-                tracing::error!("the disk is full: the WAL waits for space");
-            }
 
-            // If space was freed, the next attempt follows at once, before another program takes that space.
-            let has_freed = self.space.free_for_wal();
-            if !has_freed {
+            // The first refusal costs no ballast, since a trial of the free space may have caused it.
+            let cause = self.space.note_wal_refusal(&refusal);
+            if !std::mem::replace(&mut has_waited, true) {
+                tracing::error!(error = %refusal, "{cause}: the WAL waits for space");
+            } else if !self.space.free_for_wal() {
                 std::thread::sleep(Duration::from_millis(DISK_FULL_RETRY_MS));
             }
         }
 
         if has_waited {
-            self.space.wal_has_room();
             tracing::info!("the disk has space again");
         }
         Ok(Append::Written)
     }
 
-    fn try_append(&mut self, records: &[Record]) -> Result<Append, Fatal> {
+    /// Returns the disk's error if that is full.
+    fn try_append(&mut self, records: &[Record]) -> Result<Option<std::io::Error>, Fatal> {
         let bytes_before = self.wal.bytes_since(0);
         let (appended, took) = self.health.measure(|| self.wal.append(records));
         let written_bytes = self.wal.bytes_since(0) - bytes_before;
@@ -224,8 +222,8 @@ impl WalThread {
         self.metrics.disk.wal_write_bytes_total.add(i64::try_from(written_bytes).unwrap_or(i64::MAX));
 
         match appended {
-            Ok(()) => Ok(Append::Written),
-            Err(wal::Error::Full(_)) => Ok(Append::DiskFull),
+            Ok(()) => Ok(None),
+            Err(wal::Error::Full(refusal)) => Ok(Some(refusal)),
             Err(wal::Error::Fatal(error)) => Err(error),
         }
     }

@@ -94,7 +94,7 @@ impl Reads {
     }
 
     /// Runs `work` on a blocking thread, once it is its turn to read the store.
-    pub(super) async fn in_turn<T: Send + 'static>(
+    pub async fn in_turn<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {

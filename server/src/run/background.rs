@@ -2,11 +2,11 @@
 
 use super::gauges::Refresh;
 use crate::allocator::{self, Governor};
+use crate::config::shares::Shares;
 use crate::config::{AutoCompaction, Config};
 use crate::member::Member;
 use crate::member::compactor::{self, Retention};
 use crate::member::handle::MemberHandle;
-use crate::storage::space::Space;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::{Sides, reload};
 use parking_lot::Mutex;
@@ -29,6 +29,8 @@ pub(super) fn reload_certificates(tls: &Sides, metrics: &Metrics) -> JoinSet<()>
 
 /// Starts the tasks that run while a member is open. The caller must abort them before it stops the member.
 pub(super) fn spawn_for_member(member: &Member, config: &Config, refresh_gauges: Refresh) -> Vec<AbortHandle> {
+    let (max_request_bytes, makes_backups) = (config.max_request_bytes, config.backups.is_some());
+    let divide = move |limit| Shares::new(limit, max_request_bytes, makes_backups);
     let handle = &member.handle;
     vec![
         tokio::spawn(handle.clone().expire_join_tokens()).abort_handle(),
@@ -36,8 +38,8 @@ pub(super) fn spawn_for_member(member: &Member, config: &Config, refresh_gauges:
         tokio::spawn(handle.clone().vouch_for_unstarted()).abort_handle(),
         tokio::spawn(compactor::run(handle.clone(), retention(config))).abort_handle(),
         tokio::spawn(report_slow_disk(handle.clone())).abort_handle(),
-        tokio::spawn(handle.clone().guard_memory(config.memory_limit, config.max_request_bytes)).abort_handle(),
-        tokio::spawn(check_resources(member.space.clone(), handle.clone(), refresh_gauges)).abort_handle(),
+        tokio::spawn(handle.clone().guard_memory(config.memory_limit, divide)).abort_handle(),
+        tokio::spawn(check_resources(handle.clone(), refresh_gauges)).abort_handle(),
     ]
 }
 
@@ -57,21 +59,18 @@ async fn report_slow_disk(handle: MemberHandle) {
     }
 }
 
-/// Periodically tunes the allocator, checks the size of the disk, and updates the gauges.
-async fn check_resources(space: Arc<Space>, handle: MemberHandle, refresh_gauges: Refresh) {
+/// Periodically tunes the allocator, and updates the gauges.
+async fn check_resources(handle: MemberHandle, refresh_gauges: Refresh) {
     let mut interval = tokio::time::interval(CHECK_INTERVAL);
     let governor = Arc::<Mutex<Governor>>::default();
     loop {
         interval.tick().await;
         let revision = handle.reads().state.read().mvcc.revision();
-        let live_bytes = handle.reads().state.read().mvcc.live_bytes();
 
         let governor = governor.clone();
-        let space = space.clone();
         let blocking_checks = tokio::task::spawn_blocking(move || {
             governor.lock().step(revision);
             allocator::tidy_if_asked();
-            space.refresh_size(live_bytes);
         });
         let _ = blocking_checks.await;
 

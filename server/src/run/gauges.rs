@@ -1,6 +1,6 @@
 //! Samples the metrics that are not maintained on the request path, once a second and before every scrape.
 
-use crate::admission::{request_budget, response_budget};
+use crate::admission::{pool, request_budget};
 use crate::member::Member;
 use crate::member::handle::MemberHandle;
 use crate::pipeline::pending::Pending;
@@ -56,8 +56,8 @@ impl Refresher {
 
         let parts = [
             ("raft_log", self.handle.driver().log_bytes()),
-            ("requests", request_budget::CLIENTS.used() + request_budget::PEERS.used()),
-            ("responses", response_budget::BUDGET.used()),
+            ("requests", pool::POOL.request_bytes() + request_budget::PEERS.used()),
+            ("responses", pool::POOL.response_bytes()),
         ];
         for (part, bytes) in parts {
             gauges::memory_part(&self.metrics, part, bytes as u64);

@@ -14,7 +14,7 @@ use crate::backup;
 use crate::config::Config;
 use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::failpoint::failpoint;
-use crate::limits::{DIVERGED_SOON, HAND_OVER_MAX, STORE_LOST_SOON};
+use crate::limits::{DIVERGED_SOON, HAND_OVER_MAX, SPACE_TRIAL_PAUSE, STORE_LOST_SOON};
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::outdated::Position;
 use crate::member::bootstrap::{self, Bootstrap};
@@ -24,8 +24,9 @@ use crate::member::recover;
 use crate::member::{Loaded, Member, Reopen, Surroundings};
 use crate::peer::Removal;
 use crate::storage::disk::RealDisk;
+use crate::storage::no_space::{self, Cause};
 use crate::storage::recovery::doubts::Doubt;
-use crate::storage::space;
+use crate::storage::recovery::free_space;
 use crate::storage::{damage, recovery};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Sides;
@@ -92,7 +93,8 @@ impl<'a> Supervisor<'a> {
         let frontend = Frontend::new(config, listeners, metrics.clone())?;
 
         let (reopen, reopen_requests) = mpsc::channel(1);
-        let surroundings = Surroundings { metrics, reopen, jwt, backups, tls: tls.peers.clone() };
+        let has_met_full_disk = restart::follows_restart();
+        let surroundings = Surroundings { metrics, reopen, jwt, backups, tls: tls.peers.clone(), has_met_full_disk };
         Ok(Self {
             config,
             bootstrap,
@@ -156,8 +158,9 @@ impl<'a> Supervisor<'a> {
         while self.reopen_requests.try_recv().is_ok() {}
         self.frontend.current.set_starting();
 
-        let loaded = match Loaded::open(self.config, &self.bootstrap, &self.surroundings) {
-            Ok(loaded) => loaded,
+        let loaded = match self.load().await {
+            Ok(Some(loaded)) => loaded,
+            Ok(None) => return Ok(End::Signal),
             Err(error) => {
                 let Self { config, tls, frontend, signals, .. } = self;
                 repair::if_damaged(error, config, tls, &frontend.metrics, &frontend.current, signals).await?;
@@ -196,6 +199,36 @@ impl<'a> Supervisor<'a> {
         };
         self.stop(member, &tasks, after_stop).await?;
         Ok(end)
+    }
+
+    /// Opens the data directory. If that fails for lack of space, it gives up the ballast. If that is not enough, a
+    /// member that was running waits for space, and returns `None` on a stop signal.
+    async fn load(&mut self) -> Result<Option<Loaded>> {
+        let data_dir = &self.config.data_dir;
+        let was_running = self.has_consulted || restart::follows_restart();
+        let mut has_waited = false;
+        loop {
+            let error = match Loaded::open(self.config, &self.bootstrap, &self.surroundings) {
+                Ok(loaded) => return Ok(Some(loaded)),
+                Err(error) => error,
+            };
+            let Some(cause) = Cause::behind(&error, data_dir) else { return Err(error) };
+            self.surroundings.has_met_full_disk = true;
+            if free_space::free_ballast(&RealDisk::new(data_dir)).unwrap_or(false) {
+                continue;
+            }
+
+            let cause = cause.describe("the disk");
+            if !was_running {
+                return Err(error.context(cause));
+            }
+            if !std::mem::replace(&mut has_waited, true) {
+                tracing::error!(error = format!("{error:#}"), "{cause}: the member waits for space to start");
+            }
+            if self.signals.unless_stopped(tokio::time::sleep(SPACE_TRIAL_PAUSE)).await.is_none() {
+                return Ok(None);
+            }
+        }
     }
 
     /// Asks the peers whether this member may take part with the data that it has. Returns `None` if it may.
@@ -357,9 +390,10 @@ impl<'a> Supervisor<'a> {
                 );
                 Err(restart::restart_program(&self.frontend.metrics))
             }
-            // sled does not survive a full disk, which says nothing about the database.
-            Reopen::StoreLost if space::lacks_room(&self.config.data_dir, STORE_SPARE_BYTES) => {
-                Err(restart::restart_program(&self.frontend.metrics))
+            Reopen::DiskFull => Err(self.restart_on_full_disk()),
+            // sled may also hang or panic on a full disk, which says nothing about the database.
+            Reopen::StoreLost if no_space::refusal(&self.config.data_dir, STORE_SPARE_BYTES).is_some() => {
+                Err(self.restart_on_full_disk())
             }
             // The database stays. The next start trusts only its checkpoint, as after a kill, and checks every record.
             Reopen::StoreLost => {
@@ -384,6 +418,12 @@ impl<'a> Supervisor<'a> {
                 Err(self.bootstrap.outdated(self.config, own, known))
             }
         }
+    }
+
+    /// Restarts the program, at most once a second. It returns only if that fails.
+    fn restart_on_full_disk(&self) -> anyhow::Error {
+        std::thread::sleep(SPACE_TRIAL_PAUSE.saturating_sub(self.began.elapsed()));
+        restart::restart_program(&self.frontend.metrics)
     }
 
     /// Whether the program has restarted itself within this `time`. Another restart would then hardly help.

@@ -276,7 +276,8 @@ mod tests {
         let (_dir, disk) = disk();
         let file = disk.create("file").unwrap();
         file.write_at(b"begin", 0).unwrap();
-        file.write_zeros(5, 100_000).unwrap();
+        let plain = fs::File::options().write(true).open(disk.resolve("file")).unwrap();
+        crate::storage::file::write_zeros(&plain, 5, 100_000).unwrap();
         let bytes = disk::read(&disk, "file").unwrap();
         assert_eq!((bytes.len(), &bytes[..5]), (100_000, &b"begin"[..]));
         assert!(bytes[5..].iter().all(|&byte| byte == 0));

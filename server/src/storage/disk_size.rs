@@ -3,8 +3,7 @@
 //! If a file system reports no size, or the query fails, we assume that its space is unlimited. Only a failed write
 //! then shows that it is full.
 
-use crate::limits::{TWO_SEGMENTS_BYTES_MAX, TWO_SEGMENTS_BYTES_MIN};
-use mechi_core::limits::DISK_DATA_SIXTEENTHS;
+use crate::limits::{FREE_INODES_MIN, TWO_SEGMENTS_BYTES_MAX, TWO_SEGMENTS_BYTES_MIN};
 use rustix::fs::StatVfs;
 use std::path::Path;
 
@@ -20,6 +19,8 @@ pub struct DiskSize {
     pub total: u64,
     /// The bytes that this process may still write.
     pub free: u64,
+    /// Whether too few inodes are free for the files of a generation and of a checkpoint.
+    pub lacks_inodes: bool,
 }
 
 /// Returns the size of the file system that contains `path`, which need not exist yet. Returns `None` if the file
@@ -32,9 +33,9 @@ pub fn size_of(path: &Path) -> Option<DiskSize> {
     DiskSize::from_statvfs(&reported, has_reserved_blocks && may_use_reserved_blocks(existing))
 }
 
-/// Whether the file system that contains `path` reports fewer than `bytes` of free space.
+/// Whether the file system that contains `path` reports fewer than `bytes` of free space, or too few inodes.
 pub fn lacks_room(path: &Path, bytes: u64) -> bool {
-    size_of(path).is_some_and(|size| size.free < bytes)
+    size_of(path).is_some_and(|size| size.free < bytes || size.lacks_inodes)
 }
 
 /// Returns the total and the free bytes of the file system that contains `path`, or `(0, u64::MAX)` if its size is
@@ -54,7 +55,9 @@ impl DiskSize {
 
         let total = reported.f_blocks.saturating_mul(reported.f_frsize);
         let free = free_blocks.saturating_mul(reported.f_frsize);
-        (total > 0).then_some(Self { total, free })
+        // A file system that makes its inodes on demand, such as Btrfs, reports none at all.
+        let lacks_inodes = reported.f_files > 0 && reported.f_favail < FREE_INODES_MIN;
+        (total > 0).then_some(Self { total, free, lacks_inodes })
     }
 }
 
@@ -75,12 +78,6 @@ fn may_use_reserved_blocks(path: &Path) -> bool {
 #[cfg(not(target_os = "linux"))]
 fn may_use_reserved_blocks(_: &Path) -> bool {
     false
-}
-
-/// Returns how much live data fits on a disk of `total` bytes, assuming that the data does not compress and that no
-/// other program uses the disk.
-pub fn capacity(total: u64) -> u64 {
-    total / 16 * DISK_DATA_SIXTEENTHS
 }
 
 /// Returns the size of two WAL segments on a disk of `total` bytes. This much space is also kept free while a data

@@ -85,21 +85,15 @@ impl disk::File for RealFile {
             return Ok(());
         }
 
-        let unsupported = [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS];
-        let allocated = match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
-            // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the WAL.
-            Err(error) if unsupported.contains(&error) => self.write_zeros(length, bytes),
-            other => other.map_err(io::Error::from),
-        };
-        allocated.map_err(|error| disk::context(error, "allocate", &self.path))
+        allocate(&self.file, length, bytes).map_err(|error| disk::context(error, "allocate", &self.path))
     }
 }
 
 impl RealFile {
     /// Wraps the `file` that was opened at `path`. `steps` paces large writes, and is shared by all files of a disk.
     pub(super) fn new(file: File, path: &str, syncs: bool, steps: Arc<Steps>) -> Self {
-        // APFS copies on write, so zeroing ahead would save it nothing.
-        let zeroes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && syncs;
+        // Zeroing ahead saves nothing where every write is a copy, and its search for holes makes ZFS sync its pool.
+        let zeroes_ahead = path.starts_with(WAL_DIR) && syncs && crate::platform::overwrites_in_place(&file);
         let zeroed_until = zeroes_ahead.then(AtomicU64::default);
         Self { file, path: path.to_owned(), syncs, steps, zeroed_until }
     }
@@ -161,13 +155,23 @@ impl RealFile {
         }
         Ok(())
     }
+}
 
-    pub(super) fn write_zeros(&self, start: u64, end: u64) -> io::Result<()> {
-        let zeros = vec![0; 128 * SECTOR_BYTES];
-        for offset in (start..end).step_by(zeros.len()) {
-            let piece_bytes = (end - offset).min(zeros.len() as u64);
-            self.file.write_all_at(&zeros[..piece_bytes as usize], offset)?;
-        }
-        Ok(())
+/// Grows a `file` of `length` to `bytes`, and reserves their space.
+pub(super) fn allocate(file: &File, length: u64, bytes: u64) -> io::Result<()> {
+    let unsupported = [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS];
+    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes)) {
+        // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the WAL.
+        Err(error) if unsupported.contains(&error) => write_zeros(file, length, bytes),
+        other => other.map_err(io::Error::from),
     }
+}
+
+pub(super) fn write_zeros(file: &File, start: u64, end: u64) -> io::Result<()> {
+    let zeros = vec![0; 128 * SECTOR_BYTES];
+    for offset in (start..end).step_by(zeros.len()) {
+        let piece_bytes = (end - offset).min(zeros.len() as u64);
+        file.write_all_at(&zeros[..piece_bytes as usize], offset)?;
+    }
+    Ok(())
 }

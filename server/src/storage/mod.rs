@@ -3,6 +3,7 @@
 pub mod layout;
 mod disk_size;
 mod file;
+pub mod no_space;
 pub mod disk;
 pub mod store;
 pub mod damage;

@@ -11,7 +11,7 @@ use super::limits::{ETCD_GROWTH_BYTES, ETCD_SEGMENTS, FIXED_OVERHEAD_BYTES, RECO
 use crate::storage::recovery::{WAL_DIR, folder};
 use crate::storage::space;
 use anyhow::{Context, Result, ensure};
-use mechi_core::keeper::{self, Policy};
+use mechi_core::keeper;
 use mechi_core::store::tally::Tally;
 use mechi_etcd::wal;
 use std::os::unix::fs::MetadataExt;
@@ -125,12 +125,12 @@ impl Budget {
     }
 }
 
-/// How much free space a member needs for its ballast, its WAL and its next snapshot, if it has `live` bytes of data on
+/// How much free space a member needs for its ballast and its WAL, if it has `live` bytes of data on
 /// a disk of `total` bytes.
 fn free_bytes_for_member(total: u64, live: u64) -> u64 {
     // A file system without a size reports 0.
     let total = Some(total).filter(|total| *total > 0);
-    keeper::bytes_to_grow(&Policy::for_disk(total, space::segment_bytes(total)), live)
+    keeper::bytes_to_grow(&keeper::Budget::new(total, None, None), live)
 }
 
 /// The most that these records take in a takeover's files.

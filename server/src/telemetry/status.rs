@@ -23,22 +23,40 @@ pub struct Status {
     pub keys: u64,
     /// A message that describes the problem while the WAL's disk hangs; otherwise `None`.
     pub hung_disk: Option<String>,
-    /// Whether the member refuses growth because its own disk is full.
-    pub is_disk_full: bool,
+    /// Why the member refuses growth for lack of room on its own disk, if it does.
+    pub want: Option<Want>,
     /// Whether the member turns its clients away, because it cannot keep up.
     pub is_stepped_out: bool,
     /// The replicated alarms, and NOSPACE for this member while it refuses growth because of its own full disk.
     pub alarms: Vec<pb::AlarmMember>,
 }
 
+/// Why a member refuses growth, for its operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Want {
+    /// The value of the label `cause` in the metrics.
+    pub label: &'static str,
+    /// What is wrong, as a sentence without a full stop.
+    pub text: String,
+    /// How many more bytes of disk the member needs.
+    pub bytes: u64,
+}
+
+impl Want {
+    /// All values of [`Want::label`].
+    pub const LABELS: [&str; 5] = ["space", "inodes", "file-system-quota", "capacity", "readers"];
+}
+
 impl Status {
     /// A sentence that says why the member has stepped out; `None` if it has not.
     pub fn why_stepped_out(&self) -> Option<String> {
-        let cause = match &self.hung_disk {
-            Some(hang) => hang,
-            None if self.is_disk_full => "its disk is full",
-            None => {
+        let cause = match (&self.hung_disk, &self.want) {
+            (Some(hang), _) => hang.clone(),
+            (None, Some(want)) if want.label == "inodes" => want.text.clone(),
+            (None, Some(want)) => format!("{}, and it lacks {} MiB", want.text, want.bytes.div_ceil(1 << 20)),
+            (None, None) => {
                 "it is behind its leader, or has only just caught up. If that lasts, check its disk, CPU and network"
+                    .into()
             }
         };
         self.is_stepped_out.then(|| format!("this member has stepped out, so use another one: {cause}"))

@@ -16,13 +16,16 @@ mod progress_filter;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod expansion;
 mod worker;
 
+pub use expansion::Expansion;
 pub use mechi_core::watch::{Config, Header};
 pub use stream::{CreditGuard, Queued, Requests, Stopped, WatchMessage, WatchStream};
 
-use crate::admission::response_budget::Outbox;
+use crate::admission::pool::Outbox;
 use crate::limits::{HUB_READS_MAX, IDLE_HUB_REVISIONS_MAX};
+use crate::read::Views;
 use crate::traffic::Address;
 use bytes::Bytes;
 use mechi_core::auth::users::Auth;
@@ -138,7 +141,7 @@ impl Watches {
         header: Header,
         revision: i64,
         source: Source,
-        values: SharedValues,
+        (values, views): (SharedValues, Arc<Views>),
         deliver: Deliver,
         on_fatal: Box<dyn FnOnce(Fatal) + Send>,
     ) -> std::io::Result<(Self, JoinHandle<()>)> {
@@ -147,7 +150,7 @@ impl Watches {
         shared.dispatched.store(revision, SeqCst);
 
         let hub = WatchHub::new(config, header, revision);
-        let worker = Worker::new(Arc::clone(&shared), hub, header, source, values, deliver);
+        let worker = Worker::new(Arc::clone(&shared), hub, header, source, values, views, deliver);
         let run = move || worker.run(on_fatal);
         let thread = std::thread::Builder::new().name("watch".to_owned()).spawn(run)?;
         Ok((Self(shared), thread))

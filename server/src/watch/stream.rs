@@ -3,8 +3,8 @@
 //! Each response has a *cost* in bytes, which counts against the stream's limit until the client has taken the
 //! response. The cost then returns to the hub as *credit*, which allows it to send more.
 
-use super::Shared;
-use crate::admission::response_budget::{Charge, Outbox};
+use super::{Expansion, Shared};
+use crate::admission::pool::{Charge, Outbox};
 use crate::traffic::Address;
 use bytes::Bytes;
 use mechi_core::auth::Caller;
@@ -36,12 +36,14 @@ pub struct WatchMessage {
     pub pieces: Vec<Bytes>,
     /// A guard that credits the message's cost to the stream when it is dropped.
     pub credit_guard: Option<CreditGuard>,
+    /// The responses that take the place of this one. Only a watcher that accepts fragments gets any.
+    pub expansion: Option<Box<Expansion>>,
 }
 
 impl From<Vec<Bytes>> for WatchMessage {
     /// Makes a message without cost.
     fn from(pieces: Vec<Bytes>) -> Self {
-        Self { pieces, credit_guard: None }
+        Self { pieces, credit_guard: None, expansion: None }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The hub's thread with a state in memory.
 
 use super::*;
-use crate::admission::response_budget::BUDGET;
+use crate::admission::pool::POOL;
 use mechi_core::store::AllInMemory;
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::RwLock;
@@ -13,9 +13,16 @@ fn start(config: Config) -> (Arc<RwLock<Mvcc>>, Watches, JoinHandle<()>) {
     let lent = Arc::clone(&state);
     let source: Source = Box::new(move |look| look(&lent.read(), &Auth::default(), 1));
     let fatal = Box::new(|fatal: Fatal| panic!("{fatal}"));
-    let (watches, thread) =
-        Watches::spawn(config, Header::default(), 1, source, Arc::new(AllInMemory), Box::new(deliver_inline), fatal)
-            .unwrap();
+    let (watches, thread) = Watches::spawn(
+        config,
+        Header::default(),
+        1,
+        source,
+        (Arc::new(AllInMemory), Arc::default()),
+        Box::new(deliver_inline),
+        fatal,
+    )
+    .unwrap();
     (state, watches, thread)
 }
 
@@ -43,7 +50,7 @@ fn create() -> pb::WatchRequest {
 #[tokio::test]
 async fn a_client_that_pauses_gets_all_events_when_it_reads_again() {
     let (state, watches, thread) = start(Config { stream_bytes_max: 2_000, ..Config::default() });
-    let mut stream = watches.open(Arc::default(), BUDGET.outbox());
+    let mut stream = watches.open(Arc::default(), POOL.outbox());
     stream.requests.send(create()).await.unwrap();
     assert!(next(&mut stream).await.created);
     write(&state, &watches, 500);
@@ -65,7 +72,7 @@ async fn a_client_that_pauses_gets_all_events_when_it_reads_again() {
 #[tokio::test]
 async fn requests_beyond_the_bound_wait_and_are_all_answered() {
     let (_, watches, thread) = start(Config { stream_bytes_max: 2_000, ..Config::default() });
-    let mut stream = watches.open(Arc::default(), BUDGET.outbox());
+    let mut stream = watches.open(Arc::default(), POOL.outbox());
     let requests = stream.requests.clone();
     let asking = tokio::spawn(async move {
         for _ in 0..1_000 {

@@ -1,16 +1,17 @@
 //! The watch thread. Each round feeds the inbox to the hub, lets the hub read the state, and sends its responses.
 
 use super::stream::{CreditGuard, Link, Queued, StreamInput, WatchMessage};
-use super::{Deliver, Inbox, Shared, SharedValues, Source};
-use crate::admission::response_budget::BUDGET;
+use super::{Deliver, Expansion, Inbox, Shared, SharedValues, Source};
+use crate::admission::pool::POOL;
 use crate::failpoint::failpoint;
 use crate::limits::{COPY_BYTES_MAX, LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX};
+use crate::read::{View, Views};
 use bytes::Bytes;
 use mechi_core::outcome::Fatal;
 use mechi_core::types::MonoMillis;
 use mechi_core::watch::{Header, Input, Load, Out, StreamId, WatchHub};
 use mechi_proto::mechi::v1::LaggingWatcher;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
@@ -24,6 +25,9 @@ pub(super) struct Worker {
     header: Header,
     source: Arc<Source>,
     values: SharedValues,
+    views: Arc<Views>,
+    /// The views for the [`Expansion`]s among this round's responses, in their order.
+    pinned: VecDeque<View>,
     deliver: Deliver,
     streams: BTreeMap<StreamId, OpenStream>,
 }
@@ -44,9 +48,11 @@ impl Worker {
         header: Header,
         source: Source,
         values: SharedValues,
+        views: Arc<Views>,
         deliver: Deliver,
     ) -> Self {
-        Self { shared, hub, header, source: Arc::new(source), values, deliver, streams: BTreeMap::new() }
+        let source = Arc::new(source);
+        Self { shared, hub, header, source, values, views, pinned: VecDeque::new(), deliver, streams: BTreeMap::new() }
     }
 
     /// Serves until the member stops or the hub fails, and then ends all streams.
@@ -75,7 +81,7 @@ impl Worker {
             if let Some(loaded) = inbox.loaded.take() {
                 self.hub.feed(Input::Loaded(loaded?));
             }
-            self.hub.feed(Input::Room(BUDGET.room()));
+            self.hub.feed(Input::Room(POOL.room()));
             self.feed(inbox);
 
             failpoint!(if self.hub.counters().slow_watchers > 0, "watch_before_sync");
@@ -220,6 +226,9 @@ impl Worker {
             self.header.raft_term = self.header.raft_term.max(term);
             self.hub.feed(Input::Header(self.header));
             settled = self.hub.settle(mvcc, auth, out);
+
+            let fragments = out.iter().filter_map(|(_, message)| message.fragments.as_ref());
+            self.pinned.extend(fragments.map(|fragments| self.views.open(fragments.oldest_revision())));
         });
 
         self.shared.dispatched.store(self.hub.cursor(), SeqCst);
@@ -234,9 +243,15 @@ impl Worker {
         let mut shared_pieces = BTreeMap::new();
 
         for (stream, message) in out.drain(..) {
-            let Some(open) = self.streams.get(&stream) else { continue };
             let cost = message.cost();
-            let message = self.charge(&open.link, message.pieces, cost, &mut shared_pieces);
+            let pinned = message.fragments.and_then(|fragments| Some((fragments, self.pinned.pop_front()?)));
+            let Some(open) = self.streams.get(&stream) else { continue };
+
+            let mut message = self.charge(&open.link, message.pieces, cost, &mut shared_pieces);
+            if let Some((fragments, view)) = pinned {
+                let _credit_guard = message.credit_guard.take().expect("the message is charged");
+                message.expansion = Some(Box::new(Expansion { fragments, view, _credit_guard }));
+            }
 
             match open.responses.clone().try_reserve_owned() {
                 Ok(slot) => {
@@ -278,19 +293,19 @@ impl Worker {
         shared_pieces: &mut BTreeMap<*const u8, Bytes>,
     ) -> Queued {
         // One piece holds the response's other fields, and each further piece is an event.
-        let events = pieces.len() - 1;
+        let events = pieces.len().saturating_sub(1);
         self.shared.metrics.pending_events.fetch_add(events, Relaxed);
 
         let mut shared_bytes = 0;
         for piece in pieces.iter_mut().filter(|piece| piece.len() > COPY_BYTES_MAX) {
-            *piece = shared_pieces.entry(piece.as_ptr()).or_insert_with(|| BUDGET.share(piece.clone())).clone();
+            *piece = shared_pieces.entry(piece.as_ptr()).or_insert_with(|| POOL.share(piece.clone())).clone();
             shared_bytes += piece.len();
         }
 
         let charge = link.outbox.charge_admitted(cost, shared_bytes);
         let guard =
             CreditGuard { link: Arc::clone(link), shared: Arc::clone(&self.shared), cost, events, _charge: charge };
-        Box::new(WatchMessage { pieces, credit_guard: Some(guard) })
+        Box::new(WatchMessage { pieces, credit_guard: Some(guard), expansion: None })
     }
 
     /// Reads values from the store for the hub.

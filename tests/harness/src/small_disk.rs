@@ -42,9 +42,27 @@ impl SmallDisk {
     /// Mounts another tmpfs in the same namespace.
     pub fn add(&self, at: &Path, mib: u64) {
         std::fs::create_dir_all(at).expect("a folder");
+        self.run(&mount_command(at, mib));
+    }
+
+    /// Leaves no inode free, as another program's many small files would.
+    pub fn use_up_inodes(&self) {
+        let reported = rustix::fs::statvfs(self.path()).expect("the disk is mounted");
+        self.limit_inodes(reported.f_files - reported.f_ffree + 1);
+    }
+
+    /// Undoes [`SmallDisk::use_up_inodes`].
+    pub fn free_inodes(&self) {
+        self.limit_inodes(100_000);
+    }
+
+    fn limit_inodes(&self, count: u64) {
+        self.run(&format!("mount -t tmpfs -o remount,nr_inodes={count} none '{}'", self.mount.display()));
+    }
+
+    fn run(&self, script: &str) {
         let enter = self.enter();
-        crate::command::output(Command::new(&enter[0]).args(&enter[1..]).args(["sh", "-c", &mount_command(at, mib)]))
-            .assert_success();
+        crate::command::output(Command::new(&enter[0]).args(&enter[1..]).args(["sh", "-c", script])).assert_success();
     }
 
     /// The command prefix that starts a program inside the namespace.

@@ -396,10 +396,10 @@ pub const TABLE: &[Mutant] = &[
     ),
     // The keeper.
     mutant(
-        "writes_not_throttled",
+        "appends_never_wait",
         "writes go on at full speed however far the keeper lags",
         &[Simulator(37, "D6")],
-        &[instead("raft/mod.rs", "!self.throttle.admits(self.now)", "false")],
+        &[instead("raft/disk_room.rs", "room.writable.saturating_sub(unmeasured_bytes)", "u64::MAX")],
     ),
     mutant(
         "peer_request_dropped",
@@ -428,32 +428,28 @@ pub const TABLE: &[Mutant] = &[
         &[instead("keeper/usage.rs", "self.is_checkpoint_late(&usage)", "false")],
     ),
     mutant(
-        "free_space_ignored",
-        "a member paces itself by the bound on its files alone",
+        "never_short",
+        "a member takes growth however full its disk is",
         &[Simulator(4, "D7")],
-        &[instead("keeper/free_space.rs", "space.data.unwrap_or(u64::MAX)", "u64::MAX")],
+        &[instead("keeper/room.rs", "is_short.then_some(Shortage { lack: nearest.lack, bytes })", "None")],
     ),
     mutant(
         "ballast_kept",
         "the keeper gets none of the ballast, so freeing space needs free space",
         &[Simulator(9, "V10")],
-        &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
+        &[instead("keeper/ballast.rs", "(1..=space.ballast).contains(&missing_bytes)", "false")],
     ),
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
         &[Simulator(74, "V10")],
-        &[instead(
-            "raft/disk_room.rs",
-            "self.take_report(sender, Report::of(message))",
-            "self.take_report(sender, Report { hint: UNLIMITED, ..Report::of(message) })",
-        )],
+        &[instead("raft/disk_room.rs", "conf.has_quorum(|voter| self.has_room(voter))", "true")],
     ),
     mutant(
         "short_follower_left_behind",
         "a follower that has run out of room never gets past the puts before a delete",
         &[Simulator(49, "V10")],
-        &[instead("raft/disk_room.rs", "self.rescue_followers();", "")],
+        &[instead("raft/disk_room.rs", "self.offer_snapshots();", "")],
     ),
     // The guards against an operator's slips. These patches name files from the top of the repository.
     mutant(
@@ -529,12 +525,13 @@ pub const TABLE: &[Mutant] = &[
         &[Operator(&["is_large: true", "full disk"], &["O4", "O9"])],
         &[always(
             "server/src/member/quota.rs",
-            "            Quota::FromDisk | Quota::Unlimited =>",
-            "Quota::FromDisk if ACTIVE && {
-                static WAS_FULL: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-                *WAS_FULL.get_or_init(|| self.0.space.measure().data.is_some_and(|free| free < 192 << 20))
-            } => 64 << 20,
-            Quota::FromDisk | Quota::Unlimited =>",
+            "        self.0.quota.bytes().unwrap_or(0)",
+            "static WAS_FULL: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+            let is_full = || self.0.space.measure().data.is_some_and(|free| free < 192 << 20);
+            if ACTIVE && self.0.quota == Quota::FromDisk && *WAS_FULL.get_or_init(is_full) {
+                return 64 << 20;
+            }
+            self.0.quota.bytes().unwrap_or(0)",
         )],
     ),
     mutant(

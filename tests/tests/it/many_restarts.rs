@@ -98,7 +98,6 @@ async fn disk_use_stays_flat_over_many_restarts() {
         last.bytes >> 10,
         most >> 10
     );
-    // With data, the bound is the formula of docs/operate/sizing.md.
     let peak_max = if mib == 0 { EMPTY_MIB * MIB + (UNMERGED_MAX + 1) * MIB / 2 } else { (500 + 7 * mib) * MIB };
     assert!(most <= peak_max, "{} KiB after a start", most >> 10);
     if mib == 0 {

@@ -188,7 +188,7 @@ async fn the_default_quota_stays_the_same_over_restarts() {
     assert!((150e6..220e6).contains(&quota), "{quota} bytes of 640 MiB");
     let mut client = server.client().await;
     for n in 0..60 {
-        client.put(format!("k{n}"), vec![b'v'; 1 << 20]).await.expect("puts");
+        client.put(format!("k{n}"), mechi_harness::rng::Rng::new(n).bytes(1 << 20)).await.expect("puts");
     }
     server.stop().expect("stops");
     server.spawn().expect("starts again");

@@ -24,7 +24,16 @@ impl Data {
     }
 
     fn disk(&self) -> u64 {
-        500 * MIB + 7 * (self.keys + self.history) * (self.key_bytes + self.value_bytes + 50)
+        3 * self.quota() + 640 * MIB
+    }
+
+    /// A quota that the data just fits into.
+    fn quota(&self) -> u64 {
+        (self.keys + self.history) * (self.key_bytes + self.value_bytes + 50) + MIB
+    }
+
+    fn start(&self, memory_limit: &str) -> Server {
+        Server::mechi(&[memory_limit, &format!("--quota-backend-bytes={}", self.quota())]).started()
     }
 }
 
@@ -53,7 +62,7 @@ mod long {
     async fn a_gibibyte_of_overwrites_with_compactions_stays_within_both_formulas() {
         const KEYS: u64 = 1_000;
         let data = Data { keys: KEYS, key_bytes: 10, value_bytes: 32 << 10, history: 2 * KEYS };
-        let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+        let server = data.start("--memory-limit=64MiB");
         let load = async {
             let mut client = server.client().await;
             for round in 0..16 {
@@ -69,7 +78,7 @@ mod long {
     async fn many_keys_above_the_memory_limit_stay_within_both_formulas() {
         const OPS: u64 = 128;
         let data = Data { keys: 4_000 * OPS, key_bytes: 14, value_bytes: 500, history: 0 };
-        let server = Server::mechi(&["--memory-limit=256MiB"]).started();
+        let server = data.start("--memory-limit=256MiB");
         let load = async {
             let mut client = server.client().await;
             let mut rng = mechi_harness::rng::Rng::new(1);

@@ -319,6 +319,45 @@ async fn unread_watches_that_use_up_the_budget_are_closed_and_a_reading_one_miss
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_with_fragments_gets_a_delete_that_is_larger_than_the_memory() {
+    const KEYS: u64 = 2_000;
+    const VALUE_BYTES: usize = 100_000;
+    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+    fill(&server.endpoint(), 4, KEYS, VALUE_BYTES, |n| format!("gone/{n:04}")).await;
+
+    let mut client = server.client().await;
+    let create = pb::WatchCreateRequest { prev_kv: true, fragment: true, ..wire::prefix("gone/") };
+    let mut live = Watching::on(&mut client, create.clone()).await;
+    let delete = pb::DeleteRangeRequest { key: "gone/".into(), range_end: "gone0".into(), prev_kv: false };
+    let deleted_at = revision(client.kv.delete_range(delete).await.expect("deletes").into_inner().header);
+    let mut late = Watching::on(&mut client, pb::WatchCreateRequest { start_revision: deleted_at, ..create }).await;
+    let after = client.put("gone/after", "").await.expect("puts");
+
+    // Neither client reads on while the previous values are compacted.
+    let firsts = [live.next().await, late.next().await];
+    client.kv.compact(pb::CompactionRequest { revision: after, physical: true }).await.expect("compacts");
+
+    for (watching, mut response) in [live, late].iter_mut().zip(firsts) {
+        let mut count = 0;
+        loop {
+            for event in &response.events {
+                let previous = event.prev_kv.as_ref().expect("it was asked for");
+                assert!(previous.key == format!("gone/{count:04}") && previous.value.len() == VALUE_BYTES);
+                count += 1;
+            }
+            if !response.fragment {
+                break;
+            }
+            response = watching.next().await;
+        }
+        assert_eq!(count, KEYS);
+        assert_eq!(watching.next().await.events[0].kv.as_ref().expect("has a key").mod_revision, after);
+    }
+    let peak = server.memory_mib("VmHWM");
+    assert!(peak < 192, "the member has taken {peak} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_parts_of_memory_add_up_to_the_process_and_unread_values_leave_it() {
     let server = Server::mechi(&[]).started();
     fill_large(&server).await;

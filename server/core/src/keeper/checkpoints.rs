@@ -5,6 +5,7 @@
 //!
 //! - the catalog has a generation to seal or to remove;
 //! - the WAL has grown enough;
+//! - the data has shrunk, so that the stored checkpoint would give a peer a needlessly large snapshot;
 //! - a caller, a lagging peer, a downgrade or a [repair](super::repairs) needs it.
 
 use super::usage::Usage;
@@ -16,8 +17,8 @@ use crate::store::catalog::{Catalog, large_generation_bytes};
 use crate::store::checkpoint::Checkpoint;
 use crate::types::Index;
 
-/// A checkpoint is made again for a peer once sweeps have removed 1/n of the size of the live data from it.
-const SWEPT_FRACTION: u64 = 8;
+/// A checkpoint is due once the data is smaller than the stored checkpoint's by 1/n of its size, and of a step.
+const SHRUNK_FRACTION: u64 = 8;
 
 /// A checkpoint is written twice, so the WAL must have grown by at least this multiple of its size.
 const SIZE_MULTIPLE: u64 = 2;
@@ -36,6 +37,11 @@ impl Checkpoints {
     pub(super) fn new(catalog: &Catalog) -> Self {
         let index = catalog.stored_checkpoint().map_or(0, |checkpoint| checkpoint.index());
         Self { index, bytes: 0, needed_by_peer: 0 }
+    }
+
+    /// The size of its files. It matters in a store with millions of leases.
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.bytes * SIZE_MULTIPLE
     }
 }
 
@@ -60,7 +66,7 @@ impl<D: Disk> Keeper<D> {
             || self.is_peer_waiting()
             || self.repairs.is_due(usage.applied, index);
         let is_log_long = usage.applied > index && usage.new_log_bytes >= self.log_bytes_due(usage);
-        if is_needed || is_log_long || self.should_shrink_for_peer(host, usage) {
+        if is_needed || is_log_long || has_data_shrunk(host, usage) {
             return true;
         }
 
@@ -93,26 +99,21 @@ impl<D: Disk> Keeper<D> {
     /// Bytes of WAL after which a checkpoint is due. While space is scarce, one that frees a segment is worth its cost.
     fn log_bytes_due(&self, usage: &Usage) -> u64 {
         let usual_bytes = self.usual_log_bytes_due(usage);
-        if usage.is_space_scarce() { usual_bytes.min(self.policy.segment_bytes) } else { usual_bytes }
+        if usage.is_space_scarce { usual_bytes.min(self.policy.segment_bytes) } else { usual_bytes }
     }
 
     fn usual_log_bytes_due(&self, usage: &Usage) -> u64 {
-        let for_large_state = large_generation_bytes(usage.live_bytes).max(self.checkpoints.bytes * SIZE_MULTIPLE);
-        self.policy.checkpoint_log_bytes.max(for_large_state)
+        let for_large_state = large_generation_bytes(usage.live_bytes).max(self.checkpoints.file_bytes());
+        self.policy.checkpoint_log_bytes.max(for_large_state).min(usage.budget.generation_bytes())
     }
+}
 
-    /// Whether to make a peer's checkpoint again, without the revisions that were swept since.
-    ///
-    /// These revisions may keep the snapshot from fitting on the peer's disk. Without that peer the cluster may refuse
-    /// puts, so no further entry may ever come that would call for a checkpoint.
-    fn should_shrink_for_peer(&self, host: &impl Host, usage: &Usage) -> bool {
-        if self.checkpoints.needed_by_peer != self.checkpoint_index() || usage.unreclaimed_bytes > 0 {
-            return false;
-        }
-
-        let stored_bytes = host.catalog().stored_checkpoint().map_or(0, |checkpoint| checkpoint.tally.bytes);
-        stored_bytes.saturating_sub(host.state().mvcc.tally().bytes) > usage.live_bytes / SWEPT_FRACTION
-    }
+/// Whether sweeps have removed much of what the stored checkpoint has. A peer may have no room for that snapshot, and
+/// without that peer, no further entry may ever come that would call for a checkpoint.
+fn has_data_shrunk(host: &impl Host, usage: &Usage) -> bool {
+    let stored_bytes = host.catalog().stored_checkpoint().map_or(0, |checkpoint| checkpoint.tally.bytes);
+    let removed_bytes = stored_bytes.saturating_sub(host.state().mvcc.tally().bytes);
+    usage.unreclaimed_bytes == 0 && removed_bytes > usage.live_bytes.max(usage.budget.step) / SHRUNK_FRACTION
 }
 
 /// Removes the generations that only an ended pin has kept.

@@ -6,7 +6,6 @@
 //! The database does not survive a full disk. So a flush begins only if all of it fits, and it ends early if another
 //! program takes the space meanwhile.
 
-use super::free_space::database_bytes;
 use super::usage::Usage;
 use super::{Event, Host, Keeper};
 use crate::disk::Disk;
@@ -66,7 +65,7 @@ impl<D: Disk> Keeper<D> {
     /// Whether the first flush after the start must wait for the sweep.
     ///
     /// A replay does not sweep, so it may leave far more compacted revisions than live ones. If they were flushed, they
-    /// would fill the database, and throttle writes.
+    /// would fill the database, and delay writes.
     pub(super) fn flush_awaits_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
         let avoidable_bytes = usage.unflushed_bytes.min(usage.unreclaimed_bytes);
         if self.flushing.has_flushed_or_swept || avoidable_bytes < self.policy.flush_bytes {
@@ -118,7 +117,7 @@ impl<D: Disk> Keeper<D> {
     fn begin_flush(&mut self, host: &impl Host, kind: FlushKind) -> bool {
         assert!(!self.is_flushing(), "one flush runs at a time");
 
-        let bytes = database_bytes(host.state().mvcc.unflushed_bytes());
+        let bytes = self.policy.flush_file_bytes(host.state().mvcc.unflushed_bytes());
         let has_room = match kind {
             FlushKind::Plain | FlushKind::Checkpoint => self.fits(host, bytes),
             FlushKind::CheckpointWithBallast => self.claim_space(host, bytes),
@@ -151,11 +150,11 @@ impl<D: Disk> Keeper<D> {
 
         // If another program has taken the space, end the flush early. It cannot wait for space, because the sweep,
         // which helps to free space, cannot run during a flush.
-        let bytes = database_bytes(host.catalog().unwritten_bytes());
+        let bytes = self.policy.flush_file_bytes(host.catalog().unwritten_bytes());
         let is_disk_full = host.free_space().data.is_some_and(|free| free < bytes + self.policy.store_spare_bytes / 2);
         if is_disk_full {
             flush.cut_short();
-            self.release_spare(host, bytes);
+            host.resize_ballast(0);
         }
 
         let began = host.now();

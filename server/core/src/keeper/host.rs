@@ -1,6 +1,6 @@
 //! The keeper's interface to its member: the clock, state and disks that it uses, and the events that it reports.
 
-use super::FreeSpace;
+use super::{Budget, Shortage};
 use crate::apply::state::State;
 use crate::disk::Damage;
 use crate::input::Room;
@@ -11,6 +11,17 @@ use crate::types::{Index, Term};
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
+
+/// The free space of a member's disks, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FreeSpace {
+    /// On the data directory's disk; `None` if it reports no size. Such a disk sets no limit.
+    pub data: Option<u64>,
+    /// On the WAL's disk; `None` if the WAL has no disk of its own, or if that disk reports no size.
+    pub wal: Option<u64>,
+    /// The size of the ballast, which is not free.
+    pub ballast: u64,
+}
 
 /// The environment in which a [`Keeper`](super::Keeper) runs: the server with its locks and threads, or the simulator.
 pub trait Host {
@@ -50,8 +61,11 @@ pub trait Host {
     /// Measures the free space of the member's disks.
     fn free_space(&self) -> FreeSpace;
 
-    /// Grows or shrinks the ballast to `bytes`. Returns false only if the disk says that it is full.
-    fn resize_ballast(&self, bytes: u64) -> bool;
+    /// The budget for the present sizes of those disks.
+    fn budget(&self) -> Budget;
+
+    /// Grows or shrinks the ballast to `bytes`, if it can.
+    fn resize_ballast(&self, bytes: u64);
 
     /// Deletes the files that are kept only for operators, such as a database that was set aside.
     fn delete_evidence(&self);
@@ -98,13 +112,13 @@ pub enum Event<'a> {
     Unrepairable(&'a str, &'a io::Error),
     /// This file is repaired.
     Repaired(&'a str),
-    /// The member starts or stops refusing growth for lack of disk space.
-    Short {
-        /// Whether it refuses from now on.
-        is_short: bool,
-        /// The free space at the time of this decision.
-        space: FreeSpace,
+    /// The member's shortage has begun, changed or ended.
+    Short(Option<Shortage>),
+    /// The result of a measurement.
+    Room {
+        /// The host must pass this to the member as [`Input::Room`](crate::input::Input::Room).
+        room: Room,
+        /// What the live data takes in the database's files.
+        stored_bytes: u64,
     },
-    /// The host must pass this to the member as [`Input::Room`](crate::input::Input::Room).
-    Room(Room),
 }

@@ -1,9 +1,8 @@
 //! Decides when to merge generations of the database, which frees disk space and replaces damaged generations.
 //!
 //! The catalog chooses the generations. The keeper lets the sweep go first, and finds the space for the copy. After
-//! each slice it pauses as long as the slice took, unless the disk is nearly full or its work is overdue.
+//! each slice it pauses as long as the slice took, unless its work is overdue.
 
-use super::free_space::{Pressure, database_bytes};
 use super::usage::Usage;
 use super::{Event, Host, Keeper, Pause};
 use crate::disk::Disk;
@@ -18,8 +17,7 @@ pub(super) struct Merging {
 impl<D: Disk> Keeper<D> {
     /// Begins a merge if one is due, and copies one slice. Returns whether it has copied one.
     pub(super) fn step_merge(&mut self, host: &impl Host, usage: &Usage, is_swept: bool) -> Result<bool, Fatal> {
-        let may_pause = usage.pressure == Pressure::None && !usage.is_overdue;
-        if self.merging.pause.is_active(host.now()) && may_pause {
+        if self.merging.pause.is_active(host.now()) && !usage.is_overdue {
             return Ok(false);
         }
         self.merging.pause.end();
@@ -45,7 +43,8 @@ impl<D: Disk> Keeper<D> {
         let began = host.now();
 
         // Only the checkpoint after the merge frees space, so the flush of that checkpoint must fit too.
-        let has_room = |bytes| bytes == 0 || self.claim_space(host, database_bytes(bytes + usage.unflushed_bytes));
+        let file_bytes = |bytes| self.policy.flush_file_bytes(bytes + usage.unflushed_bytes);
+        let has_room = |bytes| bytes == 0 || self.claim_space(host, file_bytes(bytes));
         let may_copy = catalog.begin_merge(&self.repairs.generations, has_room);
         if !may_copy {
             // Do not wait for space: this merge would block smaller merges, which might fit and free some.

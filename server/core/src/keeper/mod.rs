@@ -2,7 +2,7 @@
 //!
 //! A write ends up in the WAL and in memory, and both would grow without bound. So the keeper flushes changes to the
 //! database, evicts flushed values, sweeps compacted revisions, merges generations, and makes the checkpoints that let
-//! the WAL be trimmed. If that does not keep up, or the disk fills, it tells the member to slow down or refuse writes.
+//! the WAL be trimmed. If that does not keep up, or the disk fills, it tells the member to delay or refuse writes.
 //!
 //! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. All jobs thus keep pace
 //! with the flush. Since writes stall when the flush falls behind, they cannot outrun any job. The server runs the
@@ -20,11 +20,10 @@
 mod host;
 mod pacing;
 mod policy;
+mod budget;
 mod usage;
-mod free_space;
 mod ballast;
-mod fetch_space;
-mod disk_bound;
+mod room;
 mod flushing;
 mod checkpoints;
 mod trimming;
@@ -33,24 +32,22 @@ mod sweeping;
 mod merging;
 mod caching;
 
-pub use fetch_space::FetchSpace;
-pub use free_space::{FreeSpace, bytes_to_grow};
-pub use host::{Event, Host};
+pub use budget::Budget;
+pub use host::{Event, FreeSpace, Host};
 pub use pacing::Pause;
 pub use policy::{MemoryBudget, Policy};
+pub use room::{Lack, Shortage, bytes_to_grow};
 
 use crate::disk::Disk;
 use crate::outcome::Fatal;
 use crate::store::catalog::Catalog;
 use crate::types::Index;
-use ballast::Ballast;
 use caching::Caching;
 use checkpoints::Checkpoints;
-use disk_bound::DiskBound;
 use flushing::Flushing;
-use free_space::Shortage;
 use merging::Merging;
 use repairs::Repairs;
+use room::Reports;
 use std::time::Duration;
 use sweeping::{SweepStatus, Sweeping};
 use trimming::Trimming;
@@ -106,9 +103,7 @@ pub struct Keeper<D> {
     caching: Caching,
     repairs: Repairs,
 
-    bound: DiskBound,
-    shortage: Shortage,
-    ballast: Ballast,
+    reports: Reports,
     /// In the current step, a flush could not begin for lack of disk space.
     lacks_room: bool,
 }
@@ -125,9 +120,7 @@ impl<D: Disk> Keeper<D> {
             merging: Merging::default(),
             caching: Caching::new(&policy),
             repairs: Repairs::default(),
-            bound: DiskBound::new(catalog),
-            shortage: Shortage::default(),
-            ballast: Ballast::default(),
+            reports: Reports::default(),
             lacks_room: false,
             files,
             policy,
@@ -143,13 +136,12 @@ impl<D: Disk> Keeper<D> {
         // Measure, and plan.
         self.lacks_room = false;
         let usage = self.measure(host, awaited);
-        self.adapt_to_pressure(host, &usage);
-        self.probe_disk(host, &usage);
+        self.adapt_to_room(host, &usage);
 
         // Write changes to the database, and free what its checkpoint no longer needs.
         let mut has_more = self.step_flush(host, &usage)?;
         self.finish_repairs(host);
-        self.step_trim(host, usage.is_space_scarce());
+        self.step_trim(host, &usage);
         checkpoints::remove_unpinned(host)?;
 
         // Free the space of compacted revisions.
@@ -163,8 +155,10 @@ impl<D: Disk> Keeper<D> {
         let is_reclaiming = has_more || !is_swept;
         has_more |= self.step_cache(host, &usage)?;
 
-        self.adjust_ballast(host, &usage, is_reclaiming);
-        self.report_room(host, usage.is_idle, is_reclaiming);
+        // Measure again, since the work of this step has changed the sizes.
+        let sizes = Usage { is_idle: usage.is_idle, ..self.measure_sizes(host) };
+        self.report_room(host, &sizes, is_reclaiming);
+        self.adjust_ballast(host, &sizes, is_reclaiming);
 
         let is_at_rest = !has_more && !is_reclaiming && self.may_rest(host, &usage);
         Ok(Step {
@@ -194,7 +188,7 @@ impl<D: Disk> Keeper<D> {
     fn may_rest(&self, host: &impl Host, usage: &Usage) -> bool {
         let must_retry = self.sweeping.is_held_back || self.unrepaired_files() > 0;
         let is_quiet = usage.is_idle && !usage.is_dirty && !usage.is_urgent;
-        is_quiet && !must_retry && !host.catalog().has_pin() && self.caching.is_at_rest(host)
+        is_quiet && !must_retry && !self.is_short() && !host.catalog().has_pin() && self.caching.is_at_rest(host)
     }
 
     /// The time until the first paused job continues.

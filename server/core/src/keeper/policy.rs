@@ -1,10 +1,15 @@
 //! The keeper's size and time thresholds. The simulator scales them down.
 
+use super::Budget;
 use crate::limits;
+use crate::store::catalog::Blocks;
 use std::time::Duration;
 
-/// The ballast and [`Policy::upkeep_bytes`] each take at most 1/n of the disk, so that tiny disks have room for data.
-const RESERVE_DISK_FRACTION: u64 = 8;
+/// A generation's files are larger than its blocks by 1/n, for sled's headers and for the parity.
+const FILE_OVERHEAD_FRACTION: u64 = 16;
+
+/// Records take up to 1/n more than their size in a generation, whose key frames repeat their keys.
+const FLUSH_OVERHEAD_FRACTION: u64 = 4;
 
 /// The keeper's thresholds; [`Policy::default`] returns the production values.
 #[derive(Clone, Copy, Debug)]
@@ -31,22 +36,10 @@ pub struct Policy {
     pub idle_after: Duration,
     /// Bytes of the largest segment of the WAL.
     pub segment_bytes: u64,
-    /// The fixed part of the bound on the member's files.
-    pub disk_fixed_bytes: u64,
-    /// The bytes assumed for the files that the keeper does not measure: the usual ballast, small files, and the
-    /// WAL's next segment.
-    pub disk_spare_bytes: u64,
-    /// Bytes of a full generation while the database is small; the host passes it to its catalog.
-    pub generation_bytes: u64,
+    /// Bytes that a generation takes in addition to its blocks and their overhead.
+    pub generation_overhead_bytes: u64,
     /// Free bytes that a write to the database needs in addition to its records.
     pub store_spare_bytes: u64,
-    /// Free bytes that are off limits for new data. They are kept for the WAL's next segments, for entries under
-    /// way, and for deletes.
-    pub upkeep_bytes: u64,
-    /// The smallest and the largest size of the ballast.
-    pub ballast_bytes: (u64, u64),
-    /// How long writes wait for disk space before growth is refused.
-    pub patience: Duration,
 }
 
 impl Default for Policy {
@@ -63,81 +56,28 @@ impl Default for Policy {
             checkpoint_log_bytes: limits::CHECKPOINT_LOG_BYTES,
             idle_after: Duration::from_secs(5),
             segment_bytes: limits::WAL_SEGMENT_BYTES,
-            disk_fixed_bytes: limits::DISK_FIXED_BYTES,
-            disk_spare_bytes: limits::WAL_SEGMENT_BYTES * 3 + limits::FLUSH_BYTES,
-            generation_bytes: limits::GENERATION_BYTES_MIN,
+            generation_overhead_bytes: limits::GENERATION_OVERHEAD_BYTES,
             store_spare_bytes: limits::STORE_SPARE_BYTES,
-            upkeep_bytes: upkeep_bytes(limits::WAL_SEGMENT_BYTES),
-            ballast_bytes: (limits::BALLAST_BYTES_MIN, limits::GENERATION_BYTES_MAX),
-            patience: limits::DISK_PATIENCE,
         }
     }
-}
-
-/// The usual [`Policy::upkeep_bytes`]. When the WAL begins a segment, it may also have to preallocate all its reserve
-/// segments again.
-fn upkeep_bytes(segment_bytes: u64) -> u64 {
-    (limits::WAL_RESERVE_SEGMENTS as u64 + 1) * segment_bytes
-        + limits::STORE_SPARE_BYTES
-        + limits::ENTRY_BYTES_MAX as u64
 }
 
 impl Policy {
-    /// The thresholds for a disk of `total` bytes, if it has a size, and a WAL with segments of `segment_bytes`.
-    ///
-    /// On a small disk, flushes and generations are made smaller, so that releasing the ballast makes enough room for
-    /// them.
-    pub fn for_disk(total: Option<u64>, segment_bytes: u64) -> Self {
-        let usual = Self::default();
-        let (ballast_min, mut ballast_max) = usual.ballast_bytes;
-        let mut upkeep_bytes = upkeep_bytes(segment_bytes);
-
-        if let Some(total) = total {
-            let reserve_max = total / RESERVE_DISK_FRACTION;
-            ballast_max = (total / limits::BALLAST_DISK_FRACTION).clamp(2 * ballast_min, ballast_max).min(reserve_max);
-            upkeep_bytes = upkeep_bytes.min(reserve_max);
-        }
-
-        let working_bytes = ballast_max.max(ballast_min);
-        Self {
-            flush_bytes: usual.flush_bytes.min(working_bytes / 4),
-            generation_bytes: usual.generation_bytes.min(working_bytes / 2),
-            segment_bytes,
-            upkeep_bytes,
-            ballast_bytes: (ballast_min, ballast_max),
-            ..usual
-        }
+    /// The size of the files that hold these `blocks`.
+    pub(super) fn file_bytes(&self, blocks: Blocks) -> u64 {
+        let overhead_bytes =
+            blocks.bytes / FILE_OVERHEAD_FRACTION + blocks.generations * self.generation_overhead_bytes;
+        blocks.bytes.saturating_add(overhead_bytes)
     }
 
-    /// The ballast's size for `live_bytes` of data: enough to copy all of a small store, or one generation of a large
-    /// store.
-    pub(super) fn ballast_for(&self, live_bytes: u64) -> u64 {
-        let (ballast_min, ballast_max) = self.ballast_bytes;
-        let for_all_data = live_bytes.saturating_add(ballast_min);
-        let for_one_generation = (live_bytes / limits::GENERATION_FRACTION).max(limits::BALLAST_BYTES_USUAL);
-
-        let bytes = for_all_data.min(for_one_generation).next_multiple_of(self.ballast_step());
-        bytes.min(self.round_down_ballast(ballast_max))
+    /// The size of a new database whose blocks have `bytes`, within this `budget`.
+    pub fn new_database_bytes(&self, bytes: u64, budget: &Budget) -> u64 {
+        self.file_bytes(Blocks { bytes, generations: bytes.div_ceil(budget.sizes().generation_bytes) })
     }
 
-    /// Rounds `bytes` down to whole steps of the ballast.
-    pub(super) fn round_down_ballast(&self, bytes: u64) -> u64 {
-        bytes - bytes % self.ballast_step()
-    }
-
-    /// Room below this margin is treated as no room. Writes slow down as the room shrinks, so it never reaches zero.
-    pub(super) fn margin_bytes(&self) -> u64 {
-        self.upkeep_bytes / 8
-    }
-
-    /// How long the keeper waits to see whether another thread or program changes the disk's free space.
-    pub(super) fn observation_time(&self) -> Duration {
-        self.patience / 8
-    }
-
-    /// The ballast grows and shrinks in steps of this many bytes.
-    pub(super) fn ballast_step(&self) -> u64 {
-        self.store_spare_bytes / 2
+    /// The most that `record_bytes` take in the database, before it is known how well they compress.
+    pub(super) fn flush_file_bytes(&self, record_bytes: u64) -> u64 {
+        record_bytes + record_bytes / FLUSH_OVERHEAD_FRACTION
     }
 }
 
@@ -165,19 +105,5 @@ impl MemoryBudget {
     /// entry.
     pub fn above(&self, floor: u64) -> Self {
         Self { limit: self.limit.max(floor.saturating_add(self.limit / 8)) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: u64 = 1 << 20;
-
-    #[test]
-    fn the_ballast_grows_with_the_data_up_to_a_part_of_the_disk() {
-        let ballast = |disk: u64, live: u64| Policy::for_disk(Some(disk * MIB), MIB).ballast_for(live * MIB) / MIB;
-        assert_eq!([0, 3, 100, 4_096, 10_240].map(|live| ballast(102_400, live)), [4, 7, 64, 128, 256]);
-        assert_eq!([16, 100, 256, 2_048].map(|disk| ballast(disk, 100)), [2, 8, 16, 64]);
     }
 }

@@ -96,12 +96,6 @@ impl<D: Disk> Keeper<D> {
         self.sweeping.pace.as_ref().is_some_and(|pace| host.state().mvcc.compact_revision() > pace.compacted)
     }
 
-    /// Bytes of the records that no sweep can remove now: the live ones, and those that views or watchers hold back.
-    pub(super) fn unsweepable_bytes(&self, usage: &Usage) -> u64 {
-        let held_bytes = if self.sweeping.is_held_back { usage.unreclaimed_bytes } else { 0 };
-        usage.live_bytes + held_bytes
-    }
-
     fn may_sweep_pause(&self, host: &impl Host, usage: &Usage) -> bool {
         let is_much_left = usage.unreclaimed_bytes > CHECKPOINT_LOG_BYTES.max(usage.live_bytes / 2);
         !usage.is_urgent && !is_much_left && !self.sweep_lags(host)

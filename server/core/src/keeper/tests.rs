@@ -3,7 +3,7 @@
 use super::*;
 use crate::apply::state::State;
 use crate::disk::sim::SimDisk;
-use crate::input::Room;
+use crate::input::{Fill, Room};
 use crate::mvcc::Mvcc;
 use crate::store::Store;
 use crate::store::catalog::{Catalog, Sizes};
@@ -13,7 +13,7 @@ use std::ops::{Deref, DerefMut};
 
 const MIB: u64 = 1 << 20;
 const AMPLE_BYTES: u64 = 1_024 * MIB;
-/// Enough for the reserves of the default policy, and little more.
+/// Enough for growth, and little more.
 const TIGHT_BYTES: u64 = 170 * MIB;
 const STEPS_PER_SECOND: u32 = 10;
 
@@ -30,6 +30,7 @@ struct Member {
     /// The index below which the WAL is trimmed.
     trimmed: Cell<Index>,
     free_bytes: Cell<u64>,
+    budget: Cell<Budget>,
     ballast_bytes: Cell<u64>,
     evidence_bytes: Cell<u64>,
     /// Another program takes all free space right after the next write to the database.
@@ -50,6 +51,7 @@ fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
         log_needed_after: Cell::new(Index::MAX),
         trimmed: Cell::new(0),
         free_bytes: Cell::new(free_bytes),
+        budget: Cell::default(),
         ballast_bytes: Cell::new(0),
         evidence_bytes: Cell::new(0),
         fills_after_write: Cell::new(false),
@@ -135,12 +137,14 @@ impl Host for Member {
         FreeSpace { data: Some(self.free_bytes.get()), wal: None, ballast: self.ballast_bytes.get() }
     }
 
-    fn resize_ballast(&self, bytes: u64) -> bool {
+    fn budget(&self) -> Budget {
+        self.budget.get()
+    }
+
+    fn resize_ballast(&self, bytes: u64) {
         let available_bytes = self.free_bytes.get() + self.ballast_bytes.get();
-        let Some(free_bytes) = available_bytes.checked_sub(bytes) else { return false };
-        self.free_bytes.set(free_bytes);
+        self.free_bytes.set(available_bytes.checked_sub(bytes).expect("the keeper asks only for what is free"));
         self.ballast_bytes.set(bytes);
-        true
     }
 
     fn delete_evidence(&self) {
@@ -154,7 +158,7 @@ impl Host for Member {
         if let Event::Trim(trim) = event {
             self.trimmed.set(trim);
         }
-        if let Event::Room(room) = event {
+        if let Event::Room { room, .. } = event {
             self.room.set(room);
         }
     }
@@ -163,7 +167,7 @@ impl Host for Member {
 #[test]
 fn the_wal_stays_for_a_member_that_lags_until_that_has_moved_on_or_room_is_scarce() {
     let lacks_space: fn(&Member) = |member| member.free_bytes.set(0);
-    let nears_bound: fn(&Member) = |member| member.log_bytes.set(AMPLE_BYTES);
+    let nears_bound: fn(&Member) = |member| member.log_bytes.set(2 * AMPLE_BYTES);
     for make_scarce in [lacks_space, nears_bound] {
         let (member, mut keeper) = start(10 * AMPLE_BYTES);
         member.log_needed_after.set(3);
@@ -203,15 +207,24 @@ fn files_for_operators_are_deleted_if_the_disk_fills_during_a_step() {
 }
 
 #[test]
-fn changes_that_are_too_large_to_flush_leave_the_ballast_to_a_peers_snapshot() {
-    let (member, mut keeper) = start(0);
-    let ballast_bytes = Policy::default().store_spare_bytes + MIB;
-    member.ballast_bytes.set(ballast_bytes);
-    member.apply(|mvcc| mvcc.write().put(b"key", &vec![7; MIB as usize], 0));
-    member.step(&mut keeper);
+fn a_member_is_short_above_the_capacity_and_outgrown_well_above_it() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.budget.set(Budget::with_unit(MIB, Some(46 * MIB), None));
+    let mut random = 1u64;
+    let mut fills = Vec::new();
+    for key in 0..32u8 {
+        let mut byte = || {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (random >> 56) as u8
+        };
+        let value = Vec::from_iter((0..MIB / 2).map(|_| byte()));
+        member.apply(|mvcc| mvcc.write().put(&[key], &value, 0));
+        member.run_seconds(&mut keeper, 1);
+        fills.push(member.room.get().fill);
+    }
 
-    let room = member.room.get();
-    assert_eq!((room.is_short, room.usable, room.installable), (true, 0, MIB));
+    assert!(fills.is_sorted() && fills[13] == Fill::Roomy && fills[19] == Fill::Short, "{fills:?}");
+    assert_eq!(fills[31], Fill::Outgrown);
 }
 
 #[test]
@@ -260,55 +273,38 @@ fn a_long_wal_on_a_tight_disk_is_freed_although_each_sweep_is_followed_by_anothe
 }
 
 #[test]
-fn a_disk_without_room_for_growth_gets_its_wal_trimmed_and_then_takes_deletes() {
-    let (member, mut keeper) = start(20 * MIB);
-    member.log_bytes.set(40 * MIB);
-    member.put();
-    member.step(&mut keeper);
-    assert!(member.room.get().is_short);
-    assert_eq!(member.room.get().writable, 0, "the checkpoint needs the room");
-
-    member.run_seconds(&mut keeper, 3);
-    assert_eq!(member.trimmed.get(), 1);
-    assert!(member.room.get().writable > 0);
-}
-
-#[test]
-fn a_program_that_writes_slowly_gets_no_ballast_while_the_keeper_has_no_work() {
-    let (member, mut keeper) = start(AMPLE_BYTES);
-    member.run_seconds(&mut keeper, 1);
-    for _ in 0..100 {
-        member.free_bytes.set(0);
-        member.run_seconds(&mut keeper, 1);
-    }
-    assert_eq!(member.ballast_bytes.get(), 4 * MIB);
-
-    member.put();
-    keeper.want_checkpoint(&member);
-    member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.checkpoint_index(), 1, "work still gets the ballast");
-}
-
-#[test]
-fn a_program_that_is_about_to_fill_the_disk_gets_no_ballast() {
-    let (member, mut keeper) = start(AMPLE_BYTES);
-    member.run_seconds(&mut keeper, 1);
-
-    member.put();
-    keeper.want_checkpoint(&member);
-    for free_bytes in [MIB, MIB / 2, 0] {
-        member.free_bytes.set(free_bytes);
+fn appends_wait_while_the_window_is_full_unless_nothing_can_be_freed() {
+    for (free_bytes, can_checkpoint) in [(10 * AMPLE_BYTES, true), (0, false)] {
+        let (member, mut keeper) = start(free_bytes);
+        member.log_bytes.set(AMPLE_BYTES);
+        member.put();
         member.step(&mut keeper);
-        assert!(member.ballast_bytes.get() > 3 * MIB, "at most a probe is released");
+        assert_eq!(member.room.get().writable, if can_checkpoint { 0 } else { member.budget.get().step });
     }
+}
 
-    member.run_seconds(&mut keeper, 3);
-    assert_eq!(keeper.checkpoint_index(), 1, "the work gets the ballast once the program has stopped");
+#[test]
+fn only_work_that_frees_space_gets_the_ballast_which_returns_afterwards() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.run_seconds(&mut keeper, 1);
+    member.free_bytes.set(0);
+    member.put();
+    member.run_seconds(&mut keeper, 10);
+    assert_eq!((member.ballast_bytes.get(), member.room.get().fill), (4 * MIB, Fill::Full));
+
+    keeper.want_checkpoint(&member);
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!((member.ballast_bytes.get(), keeper.checkpoint_index()), (3 * MIB, 1));
+
+    member.free_bytes.set(AMPLE_BYTES);
+    member.run_seconds(&mut keeper, 1);
+    assert_eq!((member.ballast_bytes.get(), member.room.get().fill), (5 * MIB, Fill::Roomy));
 }
 
 #[test]
 fn a_snapshot_for_a_peer_loses_its_compacted_revisions_without_a_further_entry() {
     let (member, mut keeper) = start(AMPLE_BYTES);
+    member.budget.set(Budget::with_unit(64 << 10, None, None));
     for _ in 0..20 {
         member.put();
     }

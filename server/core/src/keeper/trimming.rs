@@ -3,6 +3,7 @@
 //! The checkpoint says how far it may be trimmed. But a member that catches up gets its entries from this WAL, so they
 //! stay for as long as there is room for them.
 
+use super::usage::Usage;
 use super::{Event, Host, Keeper};
 use crate::disk::Disk;
 use crate::types::Index;
@@ -17,8 +18,9 @@ pub(super) struct Trimming {
 impl<D: Disk> Keeper<D> {
     /// Trims what has become unnecessary since the last call. The checkpoint's last entry stays, since a start
     /// compares the two.
-    pub(super) fn step_trim(&mut self, host: &impl Host, is_space_scarce: bool) {
-        let first_needed = if is_space_scarce { Index::MAX } else { host.log_needed_after().saturating_add(1) };
+    pub(super) fn step_trim(&mut self, host: &impl Host, usage: &Usage) {
+        let has_room = !usage.is_space_scarce && usage.allows_wal(host.wal_bytes());
+        let first_needed = if has_room { host.log_needed_after().saturating_add(1) } else { Index::MAX };
         let index = self.checkpoint_index().min(first_needed);
         if index > self.trimming.done {
             self.trim(host, index);

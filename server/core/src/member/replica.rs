@@ -267,7 +267,7 @@ impl Replica {
     fn submit_waiting(&mut self, effects: &mut Vec<Effect>) {
         let leader = self.leader();
         self.proposals.set_leader(leader);
-        self.proposals.set_batch_bytes_max(self.node.batch_bytes_max());
+        self.proposals.set_batch_bytes_max(self.node.step_bytes());
         if self.node.refuses_growth() {
             self.proposals.refuse_growth(leader);
         }
@@ -359,8 +359,7 @@ impl Replica {
 
     /// Whether this leader must postpone its next entry.
     fn holds_back(&self) -> bool {
-        let lacks_room = self.node.is_throttled() || self.node.appendable_bytes() == 0;
-        self.gathers() || self.lingers() || lacks_room
+        self.gathers() || self.lingers() || self.node.appendable_bytes() == 0
     }
 
     /// Whether this leader waits for commands that it expects.

@@ -20,6 +20,7 @@ pub mod write_rate;
 mod overdraft;
 pub mod usage;
 pub mod relief;
+pub mod store_quota;
 
 use crate::limits::QUOTA_RULES_MAX;
 use crate::outcome::Error;

@@ -27,7 +27,7 @@ pub struct ReplicaConfig {
     /// Bytes of applied entries that stay available for members that lag; at most [`LOG_WINDOW_BYTES_MAX`].
     pub log_window_bytes: usize,
     /// Bytes of entries in one append, unless a single entry is larger; [`RAFT_MESSAGE_BYTES_MAX`] in production. A
-    /// follower takes an append whole or not at all, so the reserves of its disk must cover one.
+    /// follower takes an append whole or not at all, so this should not exceed the step of its budget.
     pub append_bytes: u64,
     /// How long a leader may delay an entry or a commit notice; [`crate::limits::LINGER_MS`] in production.
     pub linger_ms: u64,

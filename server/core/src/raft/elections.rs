@@ -8,16 +8,14 @@
 //! - raft-rs draws each new election timeout from the thread's random numbers. To keep runs reproducible,
 //!   [`Node::redraw_timeout`] replaces that timeout after each tick, message and campaign.
 
-use super::{BEST_SUCCESSOR, Node, ReplicaConfig, timeout};
+use super::{Node, ReplicaConfig, timeout};
 use crate::types::{MemberId, MonoMillis};
 use raft::{INVALID_ID, StateRole};
 
 impl Node {
-    /// When the next tick is due. During a failover or while appends are throttled, that is immediately, since both
-    /// need finer timing than raft's ticks.
+    /// When the next tick is due. During a failover that is immediately, since it needs finer timing than raft's ticks.
     pub(crate) fn next_tick(&self) -> MonoMillis {
-        let immediately = MonoMillis::default();
-        if self.failover.is_active() || self.is_throttled() { immediately } else { self.clock.next() }
+        if self.failover.is_active() { MonoMillis::default() } else { self.clock.next() }
     }
 
     /// Advances the time, and runs the raft ticks that are due.
@@ -30,7 +28,6 @@ impl Node {
 
         for _ in 0..due_ticks {
             self.ticks += 1;
-            self.tick_throttled();
             self.tick_successors();
             self.tick_room();
             self.tick_standing();
@@ -42,20 +39,6 @@ impl Node {
         if due_ticks > 0 {
             self.tick_old_entries();
             self.shrink_log(self.raw.raft.raft_log.applied);
-        }
-    }
-
-    /// Transfers leadership if this leader's appends have been throttled for an election timeout, since another member
-    /// may have more disk space.
-    fn tick_throttled(&mut self) {
-        if !self.takes_proposals() || !self.is_throttled() {
-            self.throttled_ticks = 0;
-            return;
-        }
-
-        self.throttled_ticks += 1;
-        if self.throttled_ticks > self.config.election_ticks {
-            self.transfer(BEST_SUCCESSOR);
         }
     }
 

@@ -83,11 +83,6 @@ impl Log {
         self.awaiting_snapshot.get_mut().clear();
     }
 
-    /// The index and term at which the newest durable snapshot ends; (0, 0) if there is none.
-    pub(super) fn newest_snapshot(&self) -> (Index, Term) {
-        (self.snapshot.index, self.snapshot.term)
-    }
-
     /// The members for which raft has asked for a snapshot since the last call, when no suitable one existed.
     pub(super) fn take_awaiting_snapshot(&self) -> BTreeSet<MemberId> {
         self.awaiting_snapshot.take()
@@ -298,9 +293,9 @@ impl Storage for Log {
 
     /// Returns index and term of the newest snapshot, if the log continues after it. Data and configuration stay empty:
     /// the receiver fetches the files, and its raft never sees this `Snapshot`.
-    fn snapshot(&self, _request_index: Index, to: u64) -> Result<Snapshot> {
+    fn snapshot(&self, request_index: Index, to: u64) -> Result<Snapshot> {
         let EntryId { index, term } = self.snapshot;
-        if index == 0 || index < self.forgotten() {
+        if index == 0 || index < self.forgotten().max(request_index) {
             self.awaiting_snapshot.borrow_mut().insert(MemberId(to));
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }

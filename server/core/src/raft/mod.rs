@@ -15,7 +15,7 @@
 //! | `conf_changes` | changes the membership |
 //! | `elections`, `timeout`, `failover` | decide when this member campaigns |
 //! | `successor`, `slow_disk` | decide when a leader hands over, and to which member |
-//! | `throttle`, `disk_room` | slow down or refuse appends that the disks cannot take |
+//! | `disk_room` | delays or refuses appends that the disks cannot take |
 //! | `step_out` | decides when a member that cannot keep up turns its clients away |
 //! | `outdated_data` | stops a member that has lost what it acknowledged |
 
@@ -33,7 +33,6 @@ mod failover;
 mod elections;
 mod successor;
 mod slow_disk;
-mod throttle;
 mod disk_room;
 mod step_out;
 
@@ -64,7 +63,6 @@ use ready::Writes;
 use slow_disk::SlowDisk;
 use step_out::Standing;
 use successor::Successors;
-use throttle::Throttle;
 use timeout::Clock;
 
 /// One member's raft state machine, with its clock, its pending WAL writes and its reads.
@@ -99,9 +97,6 @@ pub(crate) struct Node {
     successors: Successors,
     slow_disk: SlowDisk,
 
-    throttle: Throttle,
-    /// The ticks for which this leader has been throttled without a break.
-    throttled_ticks: usize,
     rooms: Rooms,
     standing: Standing,
 }
@@ -142,8 +137,6 @@ impl Node {
             failover: Failover::new(config.avoids_leadership),
             successors: Successors::default(),
             slow_disk: SlowDisk::default(),
-            throttle: Throttle::default(),
-            throttled_ticks: 0,
             rooms: Rooms::default(),
             standing: Standing::default(),
             config,
@@ -176,11 +169,6 @@ impl Node {
     pub(crate) fn takes_proposals(&self) -> bool {
         let is_transferring = self.raw.raft.lead_transferee.is_some();
         self.is_raft_leader() && !is_transferring && !self.is_outdated
-    }
-
-    /// Whether new entries have to wait until the keeper has made room on the disk.
-    pub(crate) fn is_throttled(&self) -> bool {
-        !self.throttle.admits(self.now)
     }
 
     /// Whether a write is not yet durable.
@@ -221,8 +209,7 @@ impl Node {
     /// If [`Node::takes_proposals`] is false.
     pub(crate) fn propose(&mut self, batches: Vec<Bytes>) -> bool {
         assert!(self.takes_proposals(), "only a leader proposes");
-        self.throttle.spend(self.now, batches.iter().map(Bytes::len).sum());
-        self.throttled_ticks = 0;
+        self.spend_room(batches.iter().map(Bytes::len).sum());
 
         let entries = batches.into_iter().map(|data| eraftpb::Entry { data, ..Default::default() }).collect();
         self.step_proposal(entries).is_ok()
@@ -295,7 +282,9 @@ impl Node {
 
     /// Tells raft whether member `to` has taken an offered snapshot. raft then continues with entries, or offers again.
     pub(crate) fn snapshot_sent(&mut self, to: MemberId, is_taken: bool) {
-        self.offer_ended(to, is_taken);
+        if is_taken {
+            self.forget_flags(to);
+        }
 
         let status = if is_taken { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to.0, status);
@@ -317,13 +306,12 @@ impl Node {
 
         // Add this member's own information to the outgoing messages, before they are encoded.
         self.mark_avoidance();
-        self.attach_room_reports();
+        self.attach_flags();
         self.attach_standing();
 
         let first_new = effects.len();
         let outcome = self.writes.handle(&mut self.raw, effects);
         self.pin_offered_snapshots(&effects[first_new..]);
-        self.waive_reserves_if_needed(&mut effects[first_new..]);
         self.request_awaited_snapshot(effects);
 
         self.note_committed_change(&outcome.committed);

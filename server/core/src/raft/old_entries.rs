@@ -148,7 +148,7 @@ impl Node {
 
 impl CatchUp {
     /// Pins the entries after `index` for `receiver`, which is offered the snapshot that ends there.
-    pub(super) fn pin(&mut self, receiver: MemberId, index: Index) {
+    fn pin(&mut self, receiver: MemberId, index: Index) {
         self.pins.insert(receiver, index);
         self.needed_after = self.needed_after.min(index);
     }
@@ -156,7 +156,7 @@ impl CatchUp {
     /// Pins the entries after `applied` for `receiver`, whose snapshot will end there or later.
     ///
     /// An earlier pin keeps its index, because the snapshot may have been begun at that index.
-    pub(super) fn pin_while_building(&mut self, receiver: MemberId, applied: Index) {
+    fn pin_while_building(&mut self, receiver: MemberId, applied: Index) {
         self.pins.entry(receiver).or_insert(applied);
     }
 

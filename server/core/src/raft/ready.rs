@@ -234,7 +234,7 @@ fn send(message: Message) -> Effect {
     if message.get_msg_type() == MessageType::MsgSnapshot {
         // The receiver fetches the files and starts from them; its raft never sees the message.
         let metadata = message.get_snapshot().get_metadata();
-        return Effect::SendSnapshot { to, index: metadata.index, term: metadata.term, keeps_reserves: true };
+        return Effect::SendSnapshot { to, index: metadata.index, term: metadata.term };
     }
 
     // Appends can be large, and no other message should wait behind them.

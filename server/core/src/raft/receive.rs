@@ -34,23 +34,18 @@ impl Node {
             return;
         }
 
-        if kind == MessageType::MsgAppend && !message.entries.is_empty() {
-            // The leader sends dropped entries again, as after a lost message.
-            if self.is_throttled() || !self.has_room_for(&message) {
-                return;
-            }
-            self.throttle.spend(self.now, message.entries.iter().map(|entry| entry.data.len()).sum());
+        self.read_flags(&message);
+        if kind == MessageType::MsgAppend && !message.entries.is_empty() && !self.takes(&message) {
+            return;
         }
 
         // Read the information that the sender has added in fields which raft does not use.
-        self.read_room(&message);
         self.read_standing(&message);
         if kind == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term {
             self.replicated = message.index;
         }
 
         self.step_raft(message);
-        self.reset_rooms_on_new_term();
         self.redraw_timeout();
     }
 

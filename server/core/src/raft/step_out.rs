@@ -64,12 +64,16 @@ impl Node {
     }
 
     fn lags(&self, follower: MemberId) -> bool {
+        self.is_behind(follower) || (self.is_short(follower) && !self.refuses_growth())
+    }
+
+    /// Whether a follower lacks what this leader applied a patience ago.
+    pub(super) fn is_behind(&self, follower: MemberId) -> bool {
         // A follower that has not responded to this leader, for example because its disk hangs, has at most what it
         // has acknowledged.
         let acknowledged = || self.raw.raft.prs().get(follower.0).map_or(0, |progress| progress.matched);
         let applied = self.standing.reported.get(&follower).copied().unwrap_or_else(acknowledged);
-
-        applied < self.standing.overdue || (self.is_short_follower(follower) && !self.refuses_growth())
+        applied < self.standing.overdue
     }
 
     /// Reads what another member has added to a heartbeat or its response.

@@ -79,7 +79,7 @@ impl Node {
     fn is_ready_to_lead(&self, voter: MemberId, progress: &Progress) -> bool {
         // On a new leader, `matched` is 0 for each voter that has not responded yet, so require at least 1.
         let has_caught_up = progress.matched >= self.successors.caught_up_index.max(1);
-        has_caught_up && !self.avoids_leadership(voter) && !self.is_short_follower(voter)
+        has_caught_up && !self.avoids_leadership(voter) && !self.is_short(voter)
     }
 
     /// Notes that a connection or a message to `member` was lost. raft would count it as active for up to an election

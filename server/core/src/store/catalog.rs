@@ -51,6 +51,33 @@ pub(crate) fn large_generation_bytes(live_bytes: u64) -> u64 {
     (live_bytes / GENERATION_FRACTION).min(GENERATION_BYTES_MAX)
 }
 
+/// The size of some generations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Blocks {
+    /// Bytes of their blocks.
+    pub bytes: u64,
+    /// Their number.
+    pub generations: u64,
+}
+
+impl Blocks {
+    pub(super) fn add(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.generations += u64::from(bytes > 0);
+    }
+}
+
+/// What the store holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoredBlocks {
+    /// The catalog's generations, and those that merges have replaced since the checkpoint.
+    pub all: Blocks,
+    /// The share of the live records in these.
+    pub live: Blocks,
+    /// The generations that only pins keep.
+    pub pinned: Blocks,
+}
+
 /// The list of the database's generations.
 ///
 /// Invariant: every generation contains at least one record, and its revisions are all higher than the previous
@@ -65,10 +92,12 @@ pub struct Catalog {
     pub(super) merge: Option<Merge>,
     /// The closed generations that the next checkpoint seals.
     pub(super) unsealed: Vec<u64>,
-    /// Bytes of the generations that merges have replaced, which the next checkpoint removes.
-    pub(super) replaced_bytes: u64,
+    /// The generations that merges have replaced, which the next checkpoint removes.
+    pub(super) replaced: Blocks,
     /// Whether disk space is so scarce that generations with few dead records are merged, too.
     pub(super) is_frugal: bool,
+    /// No generation is to be larger, however large the database is.
+    generation_bytes_max: u64,
     next_id: u64,
     /// The checkpoint in the store, if the catalog was told of it.
     stored: Option<Arc<Checkpoint>>,
@@ -91,17 +120,23 @@ impl Catalog {
             open: None,
             merge: None,
             unsealed: Vec::new(),
-            replaced_bytes: 0,
+            replaced: Blocks::default(),
             is_frugal: false,
+            generation_bytes_max: u64::MAX,
             next_id,
             stored: None,
             earlier: Vec::new(),
         }
     }
 
-    /// Sets the bytes of a full generation while the database is small.
-    pub fn set_generation_bytes(&mut self, bytes: u64) {
-        self.sizes.generation_bytes = bytes;
+    /// Limits the size at which a generation is full.
+    pub fn set_generation_bytes_max(&mut self, bytes: u64) {
+        self.generation_bytes_max = bytes;
+    }
+
+    /// The size at which a generation of a small database is full.
+    pub(super) fn generation_bytes(&self) -> u64 {
+        self.sizes.generation_bytes.min(self.generation_bytes_max)
     }
 
     /// All generations, oldest records first.
@@ -191,16 +226,16 @@ impl Catalog {
         self.generations().chain(listed).chain(copy).map(Generation::id).collect()
     }
 
-    /// Bytes of the generations that only pins keep.
-    fn pinned_bytes(&self) -> u64 {
+    /// The generations that only pins keep.
+    fn pinned_blocks(&self) -> Blocks {
         let mut bytes = BTreeMap::new();
         for checkpoint in self.earlier.iter().filter_map(Weak::upgrade) {
             bytes.extend(checkpoint.generations.iter().map(|generation| (generation.id(), generation.stored_bytes())));
         }
-        for generation in self.generations() {
+        for generation in self.generations().chain(self.stored.iter().flat_map(|stored| &stored.generations)) {
             bytes.remove(&generation.id());
         }
-        bytes.values().sum()
+        Blocks { bytes: bytes.values().sum(), generations: bytes.len() as u64 }
     }
 
     /// Marks `records` as dead, after a sweep has removed them from the index. Ignores records that were never flushed.
@@ -228,7 +263,7 @@ impl Catalog {
 
         // Generations without a live record are merged away first, so that one checkpoint removes them all.
         let can_free_space =
-            self.replaced_bytes > 0 && self.closed.iter().all(|generation| generation.live_records() > 0);
+            self.replaced.bytes > 0 && self.closed.iter().all(|generation| generation.live_records() > 0);
         is_open_full || is_open_worth_merging || can_free_space
     }
 
@@ -239,15 +274,17 @@ impl Catalog {
 
     /// The dead bytes that a generation must exceed before it is sealed early, or merged because disk space is scarce.
     pub(super) fn dead_bytes_min(&self) -> u64 {
-        self.sizes.generation_bytes / DEAD_FRACTION
+        self.generation_bytes() / DEAD_FRACTION
     }
 
-    /// The store's peak size in bytes: all its blocks, plus the copy that the current or next merge writes.
-    pub fn disk_bytes_max(&self) -> u64 {
-        let stored_bytes: u64 = self.generations().map(Generation::stored_bytes).sum();
-        let live_bytes: u64 = self.generations().map(Generation::live_bytes).sum();
-        let copy_bytes = live_bytes.min(self.full_bytes());
-        stored_bytes + self.replaced_bytes + self.pinned_bytes() + copy_bytes
+    /// Measures the store, except for the copy of a merge in progress.
+    pub fn blocks(&self) -> StoredBlocks {
+        let mut blocks = StoredBlocks { all: self.replaced, live: Blocks::default(), pinned: self.pinned_blocks() };
+        for generation in self.generations() {
+            blocks.all.add(generation.stored_bytes());
+            blocks.live.add(generation.stored_live_bytes());
+        }
+        blocks
     }
 
     /// Whether generation `id` still takes records. If so, a checkpoint must close it before a merge can replace it.
@@ -260,7 +297,7 @@ impl Catalog {
     /// `meta` and `tally` must describe a state that contains exactly the catalog's live records.
     pub fn checkpoint(&mut self, store: &impl Store, meta: StateMeta, tally: Tally) -> Result<Checkpoint, Fatal> {
         self.close(store)?;
-        self.replaced_bytes = 0;
+        self.replaced = Blocks::default();
         Ok(Checkpoint {
             meta,
             tally,
@@ -315,9 +352,9 @@ impl Catalog {
     }
 
     /// The size at which a generation is full. It grows with the database, which keeps the number of generations low.
-    pub(super) fn full_bytes(&self) -> u64 {
+    pub(crate) fn full_bytes(&self) -> u64 {
         let live_bytes: u64 = self.closed.iter().map(Generation::live_bytes).sum();
-        large_generation_bytes(live_bytes).max(self.sizes.generation_bytes)
+        large_generation_bytes(live_bytes).max(self.sizes.generation_bytes).min(self.generation_bytes_max)
     }
 
     /// Begins a generation with a new number.

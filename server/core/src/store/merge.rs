@@ -109,7 +109,7 @@ impl Catalog {
     /// Gives up the merge in progress, if there is one. The next checkpoint removes its copy.
     pub fn abandon_merge(&mut self) {
         if let Some(merge) = self.merge.take() {
-            self.replaced_bytes += merge.writer.generation.stored_bytes();
+            self.replaced.add(merge.writer.generation.stored_bytes());
         }
     }
 
@@ -123,7 +123,7 @@ impl Catalog {
     fn replace_sources(&mut self, merge: Merge) {
         let first_place = merge.sources.start;
         for source in self.closed.drain(merge.sources) {
-            self.replaced_bytes += source.stored_bytes();
+            self.replaced.add(source.stored_bytes());
             self.unsealed.retain(|id| *id != source.id());
         }
 
@@ -162,7 +162,7 @@ impl Catalog {
         let mut count = 0;
         let mut bytes = 0;
         for generation in &self.closed[start..] {
-            let is_small = generation.live_bytes() < self.sizes.generation_bytes / SMALL_FRACTION;
+            let is_small = generation.live_bytes() < self.generation_bytes() / SMALL_FRACTION;
             let is_candidate = is_small || must_be_replaced(generation, damaged);
             let fits = bytes == 0 || bytes + generation.live_bytes() <= full_bytes;
             if !is_candidate || !fits {
@@ -176,7 +176,7 @@ impl Catalog {
 
     /// Whether a row of mergeable generations is long enough, or contains a generation that must be replaced.
     fn is_row_due(&self, row: &[Generation], damaged: &BTreeSet<u64>) -> bool {
-        let is_tiny = live_bytes(row) < self.sizes.generation_bytes / TINY_FRACTION;
+        let is_tiny = live_bytes(row) < self.generation_bytes() / TINY_FRACTION;
         let length_min = if is_tiny { TINY_ROW_MIN } else { SMALL_ROW_MIN };
         row.len() >= length_min || row.iter().any(|generation| must_be_replaced(generation, damaged))
     }

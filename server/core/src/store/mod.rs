@@ -39,7 +39,7 @@ use std::ops::Range;
 /// Stores generations of numbered blocks, and one checkpoint. Only sealed generations and the checkpoint are guaranteed
 /// to survive the end of the process.
 ///
-/// Every error is [`Fatal::EngineLost`], or [`Fatal::Io`] for a file that may be intact and is out of reach.
+/// Every error is [`Fatal::EngineLost`], or [`Fatal::Io`] for a full disk or a file that is only out of reach.
 pub trait Store {
     /// Appends blocks to a generation, numbered from `first` on. Block 0 creates the generation.
     fn append(&self, generation: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal>;

@@ -5,6 +5,9 @@
 //! to the cursor, for a small group of lagging watchers. A watcher whose stream runs out of room lags from the first
 //! revision that it has missed.
 
+use super::encode::WatchMessage;
+use super::filter::Filter;
+use super::fragments::Fragments;
 use super::history_slice::{Match, MissingValues, Slice, SliceQuery};
 use super::hub::{Out, WatchHub};
 use super::interval_index::Index;
@@ -240,7 +243,7 @@ impl WatchHub {
     ) -> Option<i64> {
         let watcher = self.watchers.get(slot);
         let stream_id = watcher.stream_id;
-        let prev_kv = watcher.filter.prev_kv;
+        let (prev_kv, accepts_fragments) = (watcher.filter.prev_kv, watcher.fragment);
         let event = |matched: &Match| slice.event(matched);
 
         // The events of the next response. It grows by whole revisions.
@@ -253,8 +256,11 @@ impl WatchHub {
             let revision = event(&transaction[0]).revision;
             let encoded = transaction.iter().filter_map(|matched| event(matched).encoded(prev_kv));
             let bytes: usize = encoded.clone().map(Bytes::len).sum();
+            let is_deferred =
+                accepts_fragments && transaction.iter().any(|matched| event(matched).is_deferred(prev_kv));
 
-            if !batch.is_empty() && batch_bytes + bytes > self.effective_bound(self.config.response_bytes_target) {
+            let is_batch_full = batch_bytes + bytes > self.effective_bound(self.config.response_bytes_target);
+            if !batch.is_empty() && (is_batch_full || is_deferred) {
                 self.send_events(slot, header_revision.unwrap_or(batch_revision), &batch, out);
                 batch.clear();
                 batch_bytes = 0;
@@ -262,14 +268,21 @@ impl WatchHub {
 
             // An event is not encoded if the stream had no room when the slice was read.
             let is_encoded = encoded.clone().count() == transaction.len();
-            if !self.has_room(stream_id) || !is_encoded {
+            if !self.has_room(stream_id) || !(is_encoded || is_deferred) {
                 missed = Some(revision);
                 break;
             }
 
-            batch.extend(encoded.cloned());
-            batch_bytes += bytes;
             batch_revision = revision;
+            if is_deferred {
+                let header_revision = header_revision.unwrap_or(revision);
+                let with_previous = revision > slice.prev_kv_after;
+                let message = self.fragments_of(slot, revision, header_revision, with_previous);
+                self.send_message(stream_id, message, transaction.len(), out);
+            } else {
+                batch.extend(encoded.cloned());
+                batch_bytes += bytes;
+            }
         }
 
         if !batch.is_empty() {
@@ -279,6 +292,18 @@ impl WatchHub {
         let watcher = self.watchers.get_mut(slot);
         watcher.last_sent_revision = watcher.last_sent_revision.max(batch_revision);
         missed
+    }
+
+    /// The message that stands for all of a watcher's events at `revision`.
+    fn fragments_of(&mut self, slot: Slot, revision: i64, header_revision: i64, with_previous: bool) -> WatchMessage {
+        let watcher = self.watchers.get_mut(slot);
+        watcher.is_quiet = false;
+
+        let header = Some(self.header.at(header_revision.max(watcher.gate)));
+        let response = pb::WatchResponse { header, watch_id: watcher.watch_id, ..Default::default() };
+        let filter = Filter { prev_kv: watcher.filter.prev_kv && with_previous, ..watcher.filter.clone() };
+        let fragments = Fragments::new(response, filter, revision, self.config.fragment_bytes);
+        WatchMessage { pieces: Vec::new(), fragments: Some(Box::new(fragments)) }
     }
 
     /// Sends events as one response, or as fragments if the response is too large and the watcher accepts fragments.

@@ -5,7 +5,8 @@
 //! header and the watch id, followed by events that are encoded once and shared. An event contains its records as they
 //! are stored, which is their wire form already.
 
-use crate::limits::WATCH_MESSAGE_OVERHEAD_BYTES;
+use super::fragments::Fragments;
+use crate::limits::{WATCH_MESSAGE_OVERHEAD_BYTES, WATCH_STREAM_BYTES_MAX};
 use crate::mvcc::{Change, Item, Mvcc};
 use crate::types::record::{Fields, Record};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,10 +15,12 @@ use prost::Message;
 use prost::encoding::encode_varint;
 
 /// One whole `WatchResponse` in wire form, as pieces to be concatenated.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct WatchMessage {
     /// The pieces, in order: a prefix, then events that watchers share.
     pub pieces: Vec<Bytes>,
+    /// The responses that the server must make and send in place of this one, which then has no pieces.
+    pub fragments: Option<Box<Fragments>>,
 }
 
 impl WatchMessage {
@@ -26,7 +29,7 @@ impl WatchMessage {
         self.pieces.iter().map(Bytes::len).sum()
     }
 
-    /// Whether the message has no bytes; the hub makes no such message.
+    /// Whether the message has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -34,7 +37,9 @@ impl WatchMessage {
     /// Returns the size that flow control charges for the message until its client takes it: its length plus a fixed
     /// overhead. [`super::Input::Credit`] later refunds this amount.
     pub fn cost(&self) -> usize {
-        self.len() + WATCH_MESSAGE_OVERHEAD_BYTES
+        // Fragments fill their stream, so that no further revisions pile up behind them.
+        let bytes = if self.fragments.is_some() { WATCH_STREAM_BYTES_MAX } else { self.len() };
+        bytes + WATCH_MESSAGE_OVERHEAD_BYTES
     }
 }
 

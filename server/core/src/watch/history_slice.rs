@@ -47,6 +47,8 @@ pub(super) struct Slice {
     pub(super) matches: Vec<Match>,
     /// The values to load, if the slice has ended early because one of them is not in memory.
     pub(super) missing: Option<MissingValues>,
+    /// As in its [`SliceQuery`].
+    pub(super) prev_kv_after: i64,
 }
 
 /// A watcher, and an event that it is to get.
@@ -73,6 +75,8 @@ enum Form {
     Unneeded,
     /// This form was not encoded, since this event or an earlier one needs a value that is not in memory.
     Missing,
+    /// This form was not encoded, since its revision is huge, and its watchers accept [fragments](super::fragments).
+    Deferred,
     Encoded(Bytes),
 }
 
@@ -102,8 +106,13 @@ impl Event {
         let form = if prev_kv { &self.with_prev_kv } else { &self.plain };
         match form {
             Form::Encoded(bytes) => Some(bytes),
-            Form::Unneeded | Form::Missing => None,
+            Form::Unneeded | Form::Missing | Form::Deferred => None,
         }
+    }
+
+    /// Whether one of its forms is left to [fragments](super::fragments).
+    pub(super) fn is_deferred(&self, prev_kv: bool) -> bool {
+        matches!(if prev_kv { &self.with_prev_kv } else { &self.plain }, Form::Deferred)
     }
 }
 
@@ -116,9 +125,10 @@ impl WatchHub {
             hub: self,
             mvcc,
             query,
-            slice: Slice { end: query.through, ..Slice::default() },
+            slice: Slice { end: query.through, prev_kv_after: query.prev_kv_after, ..Slice::default() },
             changes_read: 0,
             encoded_bytes: 0,
+            revision_bytes: 0,
             complete_through: query.from - 1,
             evicted: EvictedValues::default(),
             candidates: Vec::new(),
@@ -152,6 +162,8 @@ struct SliceReader<'a> {
     slice: Slice,
     changes_read: usize,
     encoded_bytes: usize,
+    /// The size of the events that the current revision has needed so far, whether or not their values are loaded.
+    revision_bytes: usize,
     /// No value is missing up to this revision.
     complete_through: i64,
     /// The evicted values that the revisions after `complete_through` need.
@@ -170,6 +182,7 @@ impl SliceReader<'_> {
     }
 
     fn begin_revision(&mut self, revision: i64) {
+        self.revision_bytes = 0;
         if !self.evicted.is_any_missing {
             self.complete_through = revision - 1;
             self.evicted = EvictedValues::default();
@@ -193,12 +206,22 @@ impl SliceReader<'_> {
             self.slice.matches.push(Match { slot, position });
 
             let form = if watcher.filter.prev_kv { &mut event.with_prev_kv } else { &mut event.plain };
-            if matches!(form, Form::Unneeded) && self.hub.has_room(watcher.stream_id) {
-                let with_previous = watcher.filter.prev_kv && revision > self.query.prev_kv_after;
-                *form = self.evicted.encode_event(change, with_previous, self.mvcc, self.query.loaded)?;
-                if let Form::Encoded(bytes) = form {
-                    self.encoded_bytes += bytes.len();
-                }
+            if !matches!(form, Form::Unneeded | Form::Deferred) || !self.hub.has_room(watcher.stream_id) {
+                continue;
+            }
+            if watcher.fragment && self.revision_bytes > self.hub.config.revision_bytes_max {
+                *form = Form::Deferred;
+                continue;
+            }
+
+            let with_previous = watcher.filter.prev_kv && revision > self.query.prev_kv_after;
+            let evicted_before = self.evicted.bytes;
+            *form = self.evicted.encode_event(change, with_previous, self.mvcc, self.query.loaded)?;
+            if let Form::Encoded(bytes) = form {
+                self.encoded_bytes += bytes.len();
+                self.revision_bytes += bytes.len();
+            } else {
+                self.revision_bytes += self.evicted.bytes - evicted_before;
             }
         }
 

@@ -44,6 +44,8 @@ pub struct Config {
     pub total_bytes_max: usize,
     /// The size up to which the events of several revisions are combined into one response.
     pub response_bytes_target: usize,
+    /// The size of a revision's events above which a watcher that accepts fragments gets them only as it reads.
+    pub revision_bytes_max: usize,
     /// The number of changes that one slice reads.
     pub slice_changes_max: usize,
     /// The most bytes of values that are loaded ahead of the lagging watchers.
@@ -59,6 +61,7 @@ impl Default for Config {
             stream_bytes_max: WATCH_STREAM_BYTES_MAX,
             total_bytes_max: WATCH_TOTAL_BYTES_MAX,
             response_bytes_target: WATCH_RESPONSE_BYTES_TARGET,
+            revision_bytes_max: WATCH_STREAM_BYTES_MAX,
             slice_changes_max: WATCH_SLICE_CHANGES_MAX,
             ahead_bytes_max: WATCH_AHEAD_BYTES_MAX,
         }

@@ -119,14 +119,23 @@ impl WatchHub {
         events: &[Bytes],
         out: &mut Out,
     ) {
-        let bytes_max = self.effective_bound(self.config.stream_bytes_max);
-        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-
         response.header = Some(self.header.at(revision));
         let mut pieces = Vec::with_capacity(1 + events.len());
         pieces.push(self.prefixes.encode(&response));
         pieces.extend_from_slice(events);
-        let message = WatchMessage { pieces };
+        self.send_message(stream_id, WatchMessage { pieces, fragments: None }, events.len(), out);
+    }
+
+    /// Like [`WatchHub::send`], for a whole `message` with this number of events.
+    pub(super) fn send_message(
+        &mut self,
+        stream_id: StreamId,
+        message: WatchMessage,
+        event_count: usize,
+        out: &mut Out,
+    ) {
+        let bytes_max = self.effective_bound(self.config.stream_bytes_max);
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
 
         let cost = message.cost();
         stream.outstanding_bytes += cost;
@@ -137,7 +146,7 @@ impl WatchHub {
             self.update_ring(stream_id);
         }
 
-        self.events_sent += events.len() as u64;
+        self.events_sent += event_count as u64;
         out.push((stream_id, message));
     }
 

@@ -98,6 +98,17 @@ impl World {
         self.hub.feed(Input::Tick(MonoMillis(now)));
     }
 
+    /// The pieces of each response that `message` stands for.
+    fn expand(&self, message: super::WatchMessage) -> Vec<Vec<bytes::Bytes>> {
+        let Some(mut fragments) = message.fragments else { return vec![message.pieces] };
+        let mut responses = Vec::new();
+        while !fragments.is_done() {
+            while !fragments.gather(&self.mvcc) {}
+            responses.push(fragments.take(&self.database).unwrap());
+        }
+        responses
+    }
+
     /// Lets the hub do one slice. Returns whether it has more to do, and its responses with their streams.
     pub(super) fn step(&mut self) -> (bool, Vec<(u64, pb::WatchResponse)>) {
         let is_due = |load: &Load| !(load.is_history && self.holds_history);
@@ -115,11 +126,12 @@ impl World {
         let mut responses = Vec::new();
         for (stream, message) in out {
             *self.unread_cost.entry(stream).or_default() += message.cost();
-            let wire: Vec<u8> = message.pieces.concat();
-            let response = pb::WatchResponse::decode(&wire[..]).unwrap();
-            let header = response.header.as_ref().expect("every response has a header, or clientv3 crashes");
-            assert_eq!((header.cluster_id, header.member_id, header.raft_term), (1, 2, 3));
-            responses.push((stream.0, response));
+            for pieces in self.expand(message) {
+                let response = pb::WatchResponse::decode(&pieces.concat()[..]).unwrap();
+                let header = response.header.as_ref().expect("every response has a header, or clientv3 crashes");
+                assert_eq!((header.cluster_id, header.member_id, header.raft_term), (1, 2, 3));
+                responses.push((stream.0, response));
+            }
         }
         (more, responses)
     }
@@ -212,6 +224,7 @@ pub(super) fn small() -> Config {
         stream_bytes_max: 600,
         total_bytes_max: usize::MAX,
         response_bytes_target: 300,
+        revision_bytes_max: 30,
         slice_changes_max: 4,
         ahead_bytes_max: 2_000,
     }

@@ -2,7 +2,7 @@
 
 use mechi_core::command::{decode, encode};
 use mechi_core::effect::{Answer, Effect, RoleKind};
-use mechi_core::input::Room;
+use mechi_core::input::{Fill, Room};
 use mechi_core::input::{Ticket, Token};
 use mechi_core::member::replica::Replica;
 use mechi_core::membership::{AppliedChange, ConfChange, Configuration, Step};
@@ -187,19 +187,9 @@ impl Net {
         self.replica(id).set_room(room);
     }
 
-    /// Lets a member's keeper report that it is short of room, and has `usable` bytes of reserves.
-    pub(crate) fn set_short(&mut self, id: u64, usable: u64) {
-        self.replica(id).set_room(Room { growth: 0, is_short: true, usable, installable: usable, ..Room::default() });
-    }
-
-    /// Lets a member's keeper report that its disk sets no limit.
-    pub(crate) fn make_room(&mut self, id: u64) {
-        self.replica(id).set_room(Room::default());
-    }
-
-    /// Lets a member's keeper report room for growth, with these `usable` bytes and this size of a `snapshot`.
-    pub(crate) fn set_room(&mut self, id: u64, usable: u64, snapshot: u64) {
-        self.replica(id).set_room(Room { growth: usable, usable, snapshot, ..Room::default() });
+    /// Lets a member's keeper report how full it is.
+    pub(crate) fn set_fill(&mut self, id: u64, fill: Fill) {
+        self.replica(id).set_room(Room { fill, ..Room::default() });
     }
 
     /// Tells a member what became of a snapshot that it offered.
@@ -506,10 +496,7 @@ fn show(effect: &Effect) -> String {
         Effect::SteppedOut(is_out) => if *is_out { "step out" } else { "return" }.to_owned(),
         Effect::ReadLog { to, wanted } => format!("read the WAL from {} for {to}", wanted.first),
         Effect::BuildSnapshot => "build a snapshot".to_owned(),
-        Effect::SendSnapshot { to, index, term, keeps_reserves } => {
-            let waiver = if *keeps_reserves { "" } else { ", at the cost of its reserves" };
-            format!("offer {to} the snapshot {index}@{term}{waiver}")
-        }
+        Effect::SendSnapshot { to, index, term } => format!("offer {to} the snapshot {index}@{term}"),
         Effect::Answered { token, answer: Ok(Answer::ReadAt(at)) } => format!("serve read {} at {at}", token.0),
         Effect::Answered { token, answer: Err(why) } => format!("refuse read {}: {why}", token.0),
         Effect::Refuse { id, why } => format!("refuse command {id}: {why}"),

@@ -1,7 +1,7 @@
 //! Bursts of puts into three members with small disks, while leaders change and reports of room come late.
 
 use crate::raft_net::Net;
-use mechi_core::input::Room;
+use mechi_core::input::{Fill, Room};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -10,6 +10,9 @@ const VALUE_BYTES: usize = 10_000;
 
 /// The most that a batch adds to the size of its commands.
 const BATCH_HEADER_BYTES: u64 = 100;
+
+/// The step of each member's budget.
+const STEP_BYTES: u64 = 30_000;
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -114,8 +117,9 @@ impl Site {
 
     fn measure(&mut self, member: u64) {
         let state = &self.net.members[&member];
-        let growth = self.capacities[&member].saturating_sub(state.applied_bytes);
-        let room = Room { writable: growth, growth, applied: state.applied, ..Room::default() };
+        let left = self.capacities[&member].checked_sub(state.applied_bytes);
+        let fill = if left.is_some() { Fill::Roomy } else { Fill::Short };
+        let room = Room { writable: left.unwrap_or(0) + STEP_BYTES, step: STEP_BYTES, fill, applied: state.applied };
         self.measured.insert(member, room);
     }
 
@@ -125,19 +129,13 @@ impl Site {
         }
     }
 
-    /// Checks that each entry is small, and begins within the room of its leader and of a follower.
+    /// Checks that each entry is small, and begins at most a step beyond the capacity of its leader.
     fn check_logs(&self) -> Result<(), TestCaseError> {
-        let largest_capacity = self.capacities.values().max().expect("there are members");
-        let entry_bytes_max = (largest_capacity / 10).max(VALUE_BYTES as u64) + BATCH_HEADER_BYTES;
-
+        let entry_bytes_max = STEP_BYTES + BATCH_HEADER_BYTES;
         for member in MEMBERS {
             let mut offset = 0;
             for entry in self.net.durable_log(member).iter().filter(|entry| !entry.data.is_empty()) {
-                let leader = self.net.leaders[&entry.term];
-                let followers = self.capacities.iter().filter(|(member, _)| **member != leader);
-                let follower_capacity = followers.map(|(_, capacity)| *capacity).max().expect("there are followers");
-                let room = self.capacities[&leader].min(follower_capacity);
-
+                let room = self.capacities[&self.net.leaders[&entry.term]] + STEP_BYTES;
                 let bytes = entry.data.len() as u64;
                 prop_assert!(offset < room, "entry {} begins at {offset}, beyond the room of {room}", entry.index);
                 prop_assert!(bytes <= entry_bytes_max, "entry {} has {bytes} bytes", entry.index);
@@ -150,7 +148,7 @@ impl Site {
 
 proptest! {
     #[test]
-    fn only_the_last_entry_exceeds_the_room_of_a_quorum(
+    fn only_the_last_entry_exceeds_the_room_of_its_leader(
         capacities in prop::array::uniform3(20_000..400_000u64),
         events in prop::collection::vec(event(), 1..120),
     ) {

@@ -10,10 +10,11 @@
 
 pub mod bodies;
 
+use super::pool::{POOL, Pool};
 use crate::config::limits::{
-    UNFINISHED_BYTES_MAX, UNFINISHED_BYTES_MIN, UNFINISHED_MEMORY_SHARE, UNFINISHED_OVERHEAD_BYTES,
-    UNFINISHED_REQUESTS_MIN, UNFINISHED_SLOW_AFTER, UNFINISHED_SMALL_BYTES, UNFINISHED_STEP_BYTES, UNFINISHED_TIMEOUT,
+    UNFINISHED_OVERHEAD_BYTES, UNFINISHED_SLOW_AFTER, UNFINISHED_SMALL_BYTES, UNFINISHED_STEP_BYTES, UNFINISHED_TIMEOUT,
 };
+use crate::config::shares::Shares;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -21,24 +22,20 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use tokio::time::{Instant, Sleep};
 
-/// The budget of all listeners for clients and metrics.
-pub static CLIENTS: Budget = Budget::new(UNFINISHED_BYTES_MIN);
+/// The budget of all listeners for clients and metrics, which is a part of the pool.
+pub static CLIENTS: Budget = Budget::in_pool(&POOL);
 
 /// The budget of other members. It is separate, so that clients cannot use it up.
-pub static PEERS: Budget = Budget::new(UNFINISHED_BYTES_MIN / 2);
+pub static PEERS: Budget = Budget::new(usize::MAX);
 
 /// The budget of raft messages. It is unlimited, because a committed entry must arrive however little memory this
 /// member has. Each peer has only a few streams, and `PEER_MESSAGE_BYTES_MAX` bounds the message on each.
 static REPLICATION: Budget = Budget::new(usize::MAX);
 
-/// Sizes the budgets of this process.
-pub fn configure(memory_limit: u64, max_request_bytes: usize) {
-    let share_of_memory = usize::try_from(memory_limit / UNFINISHED_MEMORY_SHARE).unwrap_or(usize::MAX);
-    let room_for_requests = max_request_bytes.saturating_mul(UNFINISHED_REQUESTS_MIN);
-    let bytes_max = share_of_memory.clamp(UNFINISHED_BYTES_MIN, UNFINISHED_BYTES_MAX).max(room_for_requests);
-
-    CLIENTS.inputs.lock().bytes_max = bytes_max;
-    PEERS.inputs.lock().bytes_max = bytes_max / 2;
+/// Sizes the pool and the budgets of this process.
+pub fn configure(shares: &Shares) {
+    POOL.resize(shares.pool);
+    PEERS.inputs.lock().bytes_max = usize::try_from(shares.peer_requests).unwrap_or(usize::MAX);
 }
 
 /// Why an input is abandoned.
@@ -83,7 +80,7 @@ impl Unfinished {
             bytes_at_last_progress: bytes,
         });
 
-        let has_room = inputs.lock().resize(wait.id, bytes, now, cx.waker());
+        let has_room = self.budget.change(|inputs| inputs.resize(wait.id, bytes, now, cx.waker()));
         if !has_room {
             return Poll::Ready(Abandoned::Crowded);
         }
@@ -115,7 +112,7 @@ impl Unfinished {
     #[inline]
     pub fn finish(&mut self) {
         if let Some(wait) = self.wait.take() {
-            self.budget.inputs.lock().remove(wait.id);
+            self.budget.change(|inputs| inputs.remove(wait.id));
         }
     }
 }
@@ -129,11 +126,29 @@ impl Drop for Unfinished {
 /// A bound on the bytes that unfinished inputs hold together.
 pub struct Budget {
     inputs: Mutex<Inputs>,
+    /// The pool that sets the bound, and counts the bytes.
+    pool: Option<&'static Pool>,
 }
 
 impl Budget {
     const fn new(bytes_max: usize) -> Self {
-        Self { inputs: Mutex::new(Inputs { bytes_max, bytes: 0, last_id: 0, waiting: BTreeMap::new() }) }
+        Self { inputs: Mutex::new(Inputs { bytes_max, bytes: 0, last_id: 0, waiting: BTreeMap::new() }), pool: None }
+    }
+
+    const fn in_pool(pool: &'static Pool) -> Self {
+        let mut budget = Self::new(0);
+        budget.pool = Some(pool);
+        budget
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Inputs) -> T) -> T {
+        let mut inputs = self.inputs.lock();
+        let Some(pool) = self.pool else { return change(&mut inputs) };
+
+        inputs.bytes_max = pool.incomplete_bytes_max();
+        let result = change(&mut inputs);
+        pool.set_incomplete_bytes(inputs.bytes);
+        result
     }
 
     /// The bytes of all unfinished inputs.

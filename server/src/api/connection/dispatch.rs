@@ -11,7 +11,7 @@ use super::slots::{AddressCount, Slot};
 use super::socket::Listener;
 use super::watched_io::Watched;
 use super::{hyper_server, routes};
-use crate::admission::response_budget;
+use crate::admission::pool;
 use crate::limits::JOIN_TIMEOUT;
 use crate::tls::Socket;
 use axum::Router;
@@ -126,7 +126,7 @@ impl<S: Http2> Dispatcher<S> {
         tcp_descriptor: Option<RawFd>,
         mut remote: Remote,
     ) -> Result<(), Error> {
-        remote.socket = tcp_descriptor.map(|descriptor| Arc::new(response_budget::Socket::new(descriptor)));
+        remote.socket = tcp_descriptor.map(|descriptor| Arc::new(pool::Socket::new(descriptor)));
         let io = Watched { io, socket: remote.socket.clone() };
         let Handlers { http, http2 } = self.handlers.clone();
         let shutdown = self.shutdown.clone();

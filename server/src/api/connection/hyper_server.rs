@@ -8,8 +8,8 @@ use super::metered_io::Metered;
 use super::remote::Remote;
 use super::routes::{call_router, is_grpc};
 use super::service::{Error, Http2, Limits, stopped};
+use crate::admission::pool::POOL;
 use crate::admission::request_budget::{CLIENTS, PEERS};
-use crate::admission::response_budget::BUDGET;
 use crate::config::limits::{
     CONNECTION_WINDOW_BYTES, FIELDS_BYTES_MAX, HEADER_LIST_BYTES_MAX, HEADER_TIMEOUT, HTTP1_HEADERS_MAX,
     PENDING_RESETS_MAX, SEND_BUFFER_BYTES, STREAM_WINDOW_BYTES,
@@ -60,7 +60,7 @@ pub(super) async fn http1(
 ) -> Result<(), Error> {
     let (to_connection, mut upgraded) = mpsc::channel(1);
     let backlog = Backlog::default();
-    let outbox = BUDGET.outbox_of(remote.socket.clone());
+    let outbox = POOL.outbox_of(remote.socket.clone());
     let io = Metered::new(io, backlog.clone(), &CLIENTS);
 
     let upgrades = Upgrades { to_connection, backlog: backlog.clone() };

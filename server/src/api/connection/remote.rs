@@ -1,7 +1,7 @@
 //! What the server knows about the other end of a connection.
 
 use super::refusals::{Ended, Refusals};
-use crate::admission::response_budget;
+use crate::admission::pool;
 use crate::auth::certified::CertifiedName;
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ pub struct Remote {
     /// Whether it came over TLS.
     pub is_secure: bool,
     /// Its socket, if it came over TCP.
-    pub socket: Option<Arc<response_budget::Socket>>,
+    pub socket: Option<Arc<pool::Socket>>,
     /// The log of refusals of the listener that accepted the connection.
     pub(super) refusals: Arc<Refusals>,
 }

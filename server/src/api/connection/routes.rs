@@ -6,7 +6,7 @@
 use super::remote::Remote;
 use super::service::{Error, Limits};
 use super::streams;
-use crate::admission::response_budget::{BUDGET, Outbox};
+use crate::admission::pool::{Outbox, POOL};
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
@@ -35,7 +35,7 @@ pub(super) async fn serve(
     limits: Limits,
     shutdown: watch::Receiver<bool>,
 ) -> Result<(), Error> {
-    let outbox = BUDGET.outbox_of(remote.socket.clone());
+    let outbox = POOL.outbox_of(remote.socket.clone());
     let spawn_answer = {
         let remote = remote.clone();
         let outbox = outbox.clone();

@@ -3,7 +3,7 @@
 use super::bind;
 use super::handshake::Security;
 use super::slots::Slots;
-use crate::admission::response_budget::BUDGET;
+use crate::admission::pool::POOL;
 use crate::config::SocketOptions;
 use crate::config::limits::TCP_KEEPALIVE;
 use crate::config::urls::Url;
@@ -139,7 +139,7 @@ impl Listener {
                 // Without a limit, the kernel would buffer megabytes for each client that does not read. Peers are too
                 // few to matter.
                 if self.callers == Callers::Clients {
-                    platform::limit_unsent(&SockRef::from(&stream), BUDGET.socket_bytes_max());
+                    platform::limit_unsent(&SockRef::from(&stream), POOL.socket_bytes_max());
                 }
                 Ok((Either::Left(stream), Some(address)))
             }

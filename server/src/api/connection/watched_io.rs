@@ -3,7 +3,7 @@
 //! The budget counts the bytes that wait in the kernel's send queue, and reads that queue through the socket's file
 //! descriptor. So it must learn when the socket was written to, and when the descriptor becomes invalid.
 
-use crate::admission::response_budget::Socket;
+use crate::admission::pool::Socket;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;

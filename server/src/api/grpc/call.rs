@@ -7,7 +7,7 @@
 //! The connection's task polls the frequent unary calls itself. The futures of these calls therefore must stay small,
 //! and slow work, such as encoding a long response or reading a list, moves to a task of its own.
 
-use crate::admission::response_budget::Charge;
+use crate::admission::pool::Charge;
 use crate::api::grpc::frame::{self, Body, Messages};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::grpc::metadata::{Kind, Metadata};

@@ -1,7 +1,7 @@
 //! The state that all calls of one connection share: who the client is, and which resources it holds.
 
 use crate::admission::fair_queue::{Identity, Queues, Scheduler};
-use crate::admission::response_budget::{self, Outbox};
+use crate::admission::pool::{self, Outbox};
 use crate::api::connection::{Ended, Remote};
 use crate::api::grpc::limits::ABANDONED_CALLS_MAX;
 use crate::api::grpc::status::Status;
@@ -51,7 +51,7 @@ impl Origin {
         Self {
             address: remote.address,
             traffic_address: Arc::new(Address::new(remote.address, certified_name)),
-            outbox: response_budget::BUDGET.outbox_of(remote.socket.clone()),
+            outbox: pool::POOL.outbox_of(remote.socket.clone()),
             remote,
             last_credentials: Mutex::default(),
             scheduler,

@@ -38,6 +38,8 @@ impl Session {
 
         command::check(&request, &self.server.options.request_limits())?;
 
+        let _memory = self.origin.outbox.hold_write(self.request_bytes).ok_or(Error::TooManyRequests)?;
+
         // Writes of keys and leases wait for their turn in the fair queues. A larger write takes more *seats*, the
         // permits that bound how much of a client's work runs at once.
         let queues = self.queues();

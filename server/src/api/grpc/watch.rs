@@ -6,18 +6,19 @@
 //!
 //! The hub's responses are in wire form, in pieces that watchers share. They are only framed here, never encoded again.
 
-use crate::admission::response_budget;
+use crate::admission::pool;
 use crate::api::grpc::frame::{self, Messages};
 use crate::api::grpc::limits::CHUNK_BYTES;
 use crate::api::grpc::response::{End, Pieces};
 use crate::api::grpc::session::Session;
 use crate::api::grpc::status::{Code, Status};
 use crate::limits::COPY_BYTES_MAX;
+use crate::read::Reads;
 use crate::traffic::{Cost, Folders};
-use crate::watch::{CreditGuard, Queued, Requests, WatchMessage};
+use crate::watch::{CreditGuard, Expansion, Queued, Requests, WatchMessage};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryFutureExt, TryStreamExt, stream};
+use futures_util::{FutureExt, TryFutureExt, stream};
 use mechi_core::auth::Caller;
 use mechi_core::outcome::Error;
 use mechi_core::watch::refusal;
@@ -50,13 +51,21 @@ pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Statu
         responses: hub_stream.responses,
         failure: Some(failure_rx),
         ready: VecDeque::new(),
+        expansion: None,
         _forwarding: AbortOnDrop { task: tokio::spawn(forwarding) },
     };
-    let pieces = stream::try_unfold(outgoing, async |mut outgoing| {
-        let piece = outgoing.next().await?;
-        Ok::<_, End>(piece.map(|piece| (piece, outgoing)))
-    });
-    Ok(Box::pin(pieces.inspect_ok(move |piece: &Bytes| client.record_sent(piece))))
+    let pieces =
+        stream::try_unfold((outgoing, client), async |(mut outgoing, client): (Outgoing, Arc<WatchClient>)| {
+            while outgoing.fill().await? == Filled::Expansion {
+                // The box keeps the future of an idle stream small.
+                Box::pin(outgoing.expand(client.session.server.member.reads())).await?;
+            }
+
+            let piece = outgoing.ready.pop_front().expect("a piece is ready");
+            client.record_sent(&piece);
+            Ok::<_, End>(Some((piece, (outgoing, client))))
+        });
+    Ok(Box::pin(pieces))
 }
 
 /// The client of a watch stream. The task that forwards requests and the task that sends responses share it.
@@ -142,15 +151,27 @@ struct Outgoing {
     failure: Option<oneshot::Receiver<Status>>,
     /// The pieces of the current batch that the connection has not taken yet.
     ready: VecDeque<Bytes>,
+    /// The fragments that follow that batch.
+    expansion: Option<Box<Expansion>>,
     _forwarding: AbortOnDrop,
 }
 
+/// What a stream sends next.
+#[derive(PartialEq, Eq)]
+enum Filled {
+    Ready,
+    Expansion,
+}
+
 impl Outgoing {
-    /// Waits for the next piece. The stream ends only with an error.
-    async fn next(&mut self) -> Result<Option<Bytes>, End> {
+    /// Waits until there is something to send. The stream ends only with an error.
+    async fn fill(&mut self) -> Result<Filled, End> {
         loop {
-            if let Some(piece) = self.ready.pop_front() {
-                return Ok(Some(piece));
+            if !self.ready.is_empty() {
+                return Ok(Filled::Ready);
+            }
+            if self.expansion.is_some() {
+                return Ok(Filled::Expansion);
             }
 
             let failure = async {
@@ -177,14 +198,30 @@ impl Outgoing {
         }
     }
 
-    /// Frames `first` together with the responses that are already queued after it, up to about [`CHUNK_BYTES`].
+    /// Makes the next fragment ready.
+    async fn expand(&mut self, reads: &Reads) -> Result<(), Status> {
+        let Some(expansion) = self.expansion.take() else { return Ok(()) };
+        let (pieces, rest) = expansion.next(reads).await?;
+        self.expansion = rest.map(Box::new);
+
+        let mut batch = Batch::default();
+        batch.push(pieces.into())?;
+        self.ready = batch.into_pieces();
+        Ok(())
+    }
+
+    /// Frames `first` together with the responses that are already queued after it, up to about [`CHUNK_BYTES`], or up
+    /// to an expansion.
     fn frame_batch(&mut self, first: WatchMessage) -> Result<VecDeque<Bytes>, Status> {
         let mut batch = Batch::default();
-        batch.push(first)?;
-        while batch.bytes < CHUNK_BYTES
-            && let Ok(message) = self.responses.try_recv()
-        {
-            batch.push(*message)?;
+        let mut next = Some(first);
+        while let Some(message) = next {
+            if message.expansion.is_some() {
+                self.expansion = message.expansion;
+                break;
+            }
+            batch.push(message)?;
+            next = if batch.bytes < CHUNK_BYTES { self.responses.try_recv().ok().map(|next| *next) } else { None };
         }
         Ok(batch.into_pieces())
     }
@@ -234,7 +271,7 @@ impl Batch {
             self.pieces.push_back(self.buffer.freeze());
         }
         if let Some(last) = self.pieces.pop_back() {
-            self.pieces.push_back(response_budget::guarded(last, self.credit_guards));
+            self.pieces.push_back(pool::guarded(last, self.credit_guards));
         }
         self.pieces
     }
@@ -253,6 +290,12 @@ mod tests {
     use mechi_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
     use prost::Message;
 
+    impl Outgoing {
+        async fn next(&mut self) -> Result<Option<Bytes>, End> {
+            self.fill().await.map(|_| self.ready.pop_front())
+        }
+    }
+
     fn outgoing(capacity: usize) -> (mpsc::Sender<Queued>, oneshot::Sender<Status>, Outgoing) {
         let (sender, responses) = mpsc::channel(capacity);
         let (failed, failure) = oneshot::channel();
@@ -260,7 +303,13 @@ mod tests {
         (
             sender,
             failed,
-            Outgoing { responses, failure: Some(failure), ready: VecDeque::new(), _forwarding: forwarding },
+            Outgoing {
+                responses,
+                failure: Some(failure),
+                ready: VecDeque::new(),
+                expansion: None,
+                _forwarding: forwarding,
+            },
         )
     }
 
@@ -333,12 +382,12 @@ mod tests {
             Default::default(),
             1,
             source,
-            values,
+            (values, Arc::default()),
             Box::new(crate::watch::deliver_inline),
             fatal,
         )
         .unwrap();
-        let mut stream = watches.open(Arc::default(), response_budget::BUDGET.outbox());
+        let mut stream = watches.open(Arc::default(), pool::POOL.outbox());
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let body = Body::Chunks([frame::encode(&request).unwrap()].into());

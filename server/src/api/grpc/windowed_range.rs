@@ -8,7 +8,7 @@
 //! A key-value that is larger than the window is sent in slices, and is read from the store again for each slice. As
 //! soon as the budget has room for the remainder, the remainder is sent at once.
 
-use crate::admission::response_budget::Outbox;
+use crate::admission::pool::Outbox;
 use crate::api::grpc::range_body::{self, Body};
 use crate::api::grpc::response::{End, Outflow, Window};
 use crate::api::grpc::status::Status;

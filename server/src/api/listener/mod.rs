@@ -53,7 +53,7 @@ impl Listeners {
     /// A URL cannot be bound.
     pub fn bind(config: &Config, tls: &Sides) -> anyhow::Result<Self> {
         let shares = Shares::claim();
-        request_budget::configure(config.memory_limit, config.max_request_bytes);
+        request_budget::configure(&config.shares());
 
         let clients = bind_urls(config, &config.listen_client_urls, &shares.clients, tls.clients.as_ref())?;
         let peers = bind_urls(config, &config.listen_peer_urls, &shares.peers, tls.peers.as_ref())?;

@@ -30,7 +30,7 @@ use super::proof::Proof;
 use super::recheck::Recheck;
 use super::replay::Budget;
 use super::target::Target;
-use super::{Damage, POLL_INTERVAL, PROOF_MEMORY_DIVISOR, Shared, catch_panic, coverage, now_ms};
+use super::{Damage, POLL_INTERVAL, Shared, catch_panic, coverage, now_ms};
 use anyhow::{Result, ensure};
 use mechi_core::types::Index;
 use std::time::{Duration, Instant};
@@ -304,7 +304,7 @@ impl<'a> Leadership<'a> {
             folder: self.shared.scratch_folder(),
             // Leave room for the member's next snapshot, which is about as large as the full copy.
             spare_bytes: backup.full_bytes,
-            memory_bytes: self.shared.source.setup.memory_limit / PROOF_MEMORY_DIVISOR,
+            memory_bytes: self.shared.source.setup.shares.backup_proof,
         }
     }
 

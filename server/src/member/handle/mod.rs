@@ -9,7 +9,7 @@
 mod leases;
 
 use crate::admission::fair_queue::Queues;
-use crate::admission::response_budget::Outbox;
+use crate::admission::pool::Outbox;
 use crate::auth::Authenticator;
 use crate::backup::Tap;
 use crate::config::limits::HEALTH_READ_TIMEOUT;
@@ -477,13 +477,13 @@ impl MemberHandle {
             applied_index: state.applied_index,
             db_size: EMPTY_DB_BYTES.saturating_add(in_use).saturating_add(unreclaimed),
             db_size_in_use: EMPTY_DB_BYTES.saturating_add(in_use),
-            quota: i64::try_from(self.0.quota.bytes()).unwrap_or(i64::MAX),
+            quota: i64::try_from(self.0.quota.bytes(mvcc.live_bytes())).unwrap_or(i64::MAX),
             revision: mvcc.revision(),
             compact_revision: mvcc.compact_revision(),
             auth_revision: state.auth.revision(),
             keys: mvcc.live_keys(),
             hung_disk: self.0.disk_health.hang(),
-            is_disk_full: self.0.quota.is_disk_short(),
+            want: self.0.quota.want(),
             is_stepped_out: *self.driver().stepped_out().borrow(),
             alarms,
         }

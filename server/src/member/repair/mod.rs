@@ -259,7 +259,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
         loop {
             let Donation { snapshot, streamed_bytes, .. } = self.ask(&donor.reply, donor.request).await?;
             match snapshot {
-                Some((index, term)) => return Ok(SnapshotOffer { index, term, keeps_reserves: false, streamed_bytes }),
+                Some((index, term)) => return Ok(SnapshotOffer { index, term, streamed_bytes }),
                 None => sleep(RETRY_INTERVAL).await,
             }
         }
@@ -288,8 +288,10 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
             reserve_bytes: space::two_segments_bytes(total),
             free_spare: {
                 let disk = disk.clone();
-                Arc::new(move |_| free_spare_files(&disk))
+                Arc::new(move || free_spare_files(&disk))
             },
+            // Without this snapshot the member cannot start, so it takes any that fits.
+            budget: Arc::new(Default::default),
             metrics: self.metrics.network.clone(),
         })
     }

@@ -118,7 +118,7 @@ fn a_killed_member_is_reported_once_and_connected_again_after_its_restart() {
             !member.urgent.is_open() && !member.bulk.is_open()
         });
         end.peers.send(id, Outgoing::Raft { message: text("lost"), urgent: true });
-        end.peers.send(id, Outgoing::Snapshot { index: 1, term: 1, keeps_reserves: true });
+        end.peers.send(id, Outgoing::Snapshot { index: 1, term: 1 });
         end.until(&Heard::Sent(id, false));
         assert!(!end.rest().contains(&Heard::Reset(id)), "told once");
         assert_eq!(end.peers.active_since(id), None);

@@ -163,7 +163,8 @@ impl Place {
             message_bytes_max: 8 << 20,
             snapshot_silence: DEADLINE,
             reserve_bytes: 0,
-            free_spare: Arc::new(|_| false),
+            free_spare: Arc::new(|| false),
+            budget: Arc::new(Default::default),
             metrics: Network::new(&prometheus::Registry::new()),
         }
     }

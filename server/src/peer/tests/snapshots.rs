@@ -26,7 +26,7 @@ use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 
 fn offer(from: &End, to: MemberId, index: u64) {
-    from.peers.send(to, Outgoing::Snapshot { index, term: 2, keeps_reserves: true });
+    from.peers.send(to, Outgoing::Snapshot { index, term: 2 });
 }
 
 /// The tally of the records in the database that a member has received, if it has a folder for one.
@@ -115,7 +115,7 @@ fn an_offer_whose_fetch_has_begun_outlasts_a_broken_connection() {
     let meeting = Arc::new(std::sync::Barrier::new(2));
     let met = meeting.clone();
     to_a.reserve_bytes = u64::MAX;
-    to_a.free_spare = Arc::new(move |_| {
+    to_a.free_spare = Arc::new(move || {
         met.wait();
         met.wait();
         false
@@ -312,7 +312,7 @@ fn a_snapshot_with_corrupt_parts_is_refused() {
 fn an_offer_without_an_answer_fails() {
     let (liar, _served, b) = liar_and_member(Duration::from_millis(50));
     checkpoint(&b, 30, 0);
-    b.peers.send(MemberId(10), Outgoing::Snapshot { index: 30, term: 2, keeps_reserves: true });
+    b.peers.send(MemberId(10), Outgoing::Snapshot { index: 30, term: 2 });
     assert_eq!(b.next(), Heard::Sent(MemberId(10), false));
     assert!(liar.taken.lock().is_empty());
     eventually("its pin ends", || !is_pinned_for(&b, MemberId(10)));
@@ -323,14 +323,14 @@ fn a_broken_connection_and_a_stop_end_an_offer() {
     let (_liar, served, b) = liar_and_member(DEADLINE);
     checkpoint(&b, 30, 0);
     let to = MemberId(10);
-    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2, keeps_reserves: true });
+    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2 });
     eventually("the offer is on its way", || is_pinned_for(&b, to));
     drop(served);
     b.until(&Heard::Sent(to, false));
 
     let (_liar, _served, b) = liar_and_member(DEADLINE);
     checkpoint(&b, 30, 0);
-    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2, keeps_reserves: true });
+    b.peers.send(to, Outgoing::Snapshot { index: 30, term: 2 });
     b.runtime().block_on(b.peers.stop());
     assert_eq!(b.rest(), [Heard::Sent(to, false)]);
 }

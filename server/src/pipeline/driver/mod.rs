@@ -250,8 +250,8 @@ impl DriverWorker {
                 send(to, Outgoing::Refused { boot, number, why });
             }
             Effect::Digest { to, index, chain } => send(to, Outgoing::Digest { index, chain }),
-            Effect::SendSnapshot { to, index, term, keeps_reserves } => {
-                send(to, Outgoing::Snapshot { index, term, keeps_reserves });
+            Effect::SendSnapshot { to, index, term } => {
+                send(to, Outgoing::Snapshot { index, term });
             }
 
             // To the next stages.

@@ -343,7 +343,7 @@ fn a_full_disk_frees_what_was_set_aside_and_the_ballast() {
     let dir = tempfile::tempdir().unwrap();
     remove_checkpoint(&kill(run(dir.path())));
     let opened = open(&settings(dir.path(), "boot-2")).unwrap();
-    assert!(free_space::resize_ballast(&opened.disk, 1 << 20).unwrap());
+    free_space::resize_ballast(&opened.disk, 1 << 20).unwrap();
     let free = || (free_space::free_spare(&opened.disk).unwrap() > 0, free_space::free_ballast(&opened.disk).unwrap());
     assert_eq!([free(), free()], [(true, true), (false, false)]);
     drop(opened);

@@ -48,9 +48,29 @@ pub struct SledStore {
     /// The checkpoint that was last read or written.
     checkpoint: Mutex<Option<Stored>>,
     /// Why the store is lost, if it is.
-    lost: OnceLock<String>,
+    lost: OnceLock<Loss>,
     /// Whether the files may be changed.
     may_write: AtomicBool,
+}
+
+/// Why the store takes no more calls.
+#[derive(Debug)]
+enum Loss {
+    /// It has failed, hangs or is closed.
+    Engine(String),
+    /// A write has met a full disk, which says nothing about the files.
+    Full { context: String, kind: ErrorKind, text: String },
+}
+
+impl Loss {
+    fn to_fatal(&self) -> Fatal {
+        match self {
+            Self::Engine(why) => Fatal::EngineLost(why.clone()),
+            Self::Full { context, kind, text } => {
+                Fatal::Io { context: context.clone(), source: io::Error::new(*kind, text.clone()) }
+            }
+        }
+    }
 }
 
 /// Why a call to sled has no result.
@@ -151,24 +171,29 @@ impl SledStore {
         Ok(())
     }
 
-    /// Fails with [`Fatal::EngineLost`] if the store is lost.
+    /// Fails if the store is lost: with [`Fatal::Io`] if to a full disk, and otherwise with [`Fatal::EngineLost`].
     pub fn check(&self) -> Result<(), Fatal> {
-        match self.lost.get() {
-            Some(why) => Err(Fatal::EngineLost(why.clone())),
-            None => Ok(()),
-        }
+        self.lost.get().map_or(Ok(()), |loss| Err(loss.to_fatal()))
     }
 
     /// Marks the store as lost. Every later call fails with the first reason given.
     pub fn lose(&self, why: String) -> Fatal {
-        Fatal::EngineLost(self.lost.get_or_init(|| why).clone())
+        self.lost.get_or_init(|| Loss::Engine(why)).to_fatal()
+    }
+
+    /// Marks the store as lost after the call that `context` names has failed.
+    fn lose_to(&self, context: String, error: &io::Error) -> Fatal {
+        if !disk::is_full(error) {
+            return self.lose(format!("{context}: {error}"));
+        }
+        self.lost.get_or_init(|| Loss::Full { context, kind: error.kind(), text: error.to_string() }).to_fatal()
     }
 
     /// Marks the store as lost after an operation on generation `id` has failed. `verb` names the operation in the
     /// message.
     fn fail(&self, verb: &str, id: u64, error: CallError) -> Fatal {
         match error {
-            CallError::Failed(error) => self.lose(format!("{verb} {}: {error}", self.folder(id).display())),
+            CallError::Failed(error) => self.lose_to(format!("{verb} {}", self.folder(id).display()), &error),
             CallError::Lost(fatal) => fatal,
         }
     }
@@ -383,7 +408,7 @@ impl Store for SledStore {
         // After a crash, the copy of the checkpoint may be the older one, which lists other generations.
         if let Some(stored) = self.checkpoint.lock().as_mut().filter(|stored| !stored.is_in_both) {
             checkpoint_files::write(&self.disk, &self.dir, &stored.bytes)
-                .map_err(|error| self.lose(error.to_string()))?;
+                .map_err(|error| self.lose_to("write the checkpoint".into(), &error))?;
             stored.is_in_both = true;
         }
 
@@ -412,6 +437,6 @@ impl Store for SledStore {
         failpoint!("store_after_checkpoint");
 
         *self.checkpoint.lock() = Some(Stored { bytes: bytes.to_vec(), is_in_both: true, damaged: None });
-        written.map_err(|error| self.lose(error.to_string()))
+        written.map_err(|error| self.lose_to("write the checkpoint".into(), &error))
     }
 }

@@ -11,7 +11,7 @@ pub mod process;
 use crate::config::help::Build;
 use crate::config::table::GATES;
 use crate::config::{CLUSTER_VERSION, Config, ETCD_VERSION};
-use crate::telemetry::status::Status;
+use crate::telemetry::status::{Status, Want};
 use names::{Disk, Lease, Mechi, Mvcc, Network, Scrapes, Server};
 use prometheus::{Encoder, Registry, TextEncoder};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -164,7 +164,11 @@ impl Metrics {
         // A quota of 0 or less means no quota; the ratio is then 0.
         let ratio = if status.quota > 0 { status.db_size_in_use as f64 / status.quota as f64 } else { 0.0 };
         self.mechi.quota_used_ratio.set(ratio);
-        self.mechi.disk_full.set(i64::from(status.is_disk_full));
+        self.mechi.disk_full.set(i64::from(status.want.is_some()));
+        for cause in Want::LABELS {
+            let bytes = status.want.as_ref().filter(|want| want.label == cause).map_or(0, |want| want.bytes);
+            self.mechi.disk_lacking_bytes.with_label_values(&[cause]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
         self.mechi.stepped_out.set(i64::from(status.is_stepped_out));
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -164,6 +164,7 @@ metrics! {
         clock_seconds: Gauge =
             Gauge::new("mechi_clock_seconds", "Unix time at the scrape, by the member's clock.").expect(WELL_FORMED);
         disk_full: IntGauge = gauge("mechi_disk_full", "1 while the member refuses growth because its disk is full.");
+        disk_lacking_bytes: IntGaugeVec = gauges("mechi_disk_lacking_bytes", "Bytes of disk that the member needs to accept growth again.", &["cause"]);
         stepped_out: IntGauge = gauge("mechi_stepped_out", "1 while the member turns clients away because it cannot keep up.");
         build_info: IntGaugeVec = gauges("mechi_build_info", "1, with Mechi's version and commit.", &["version", "commit"]);
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
@@ -191,7 +192,7 @@ metrics! {
         store_dead_bytes: IntGauge = gauge("mechi_store_dead_bytes", "Bytes of compacted revisions that no merge has removed yet, before compression.");
         store_stored_bytes: IntGauge = gauge("mechi_store_stored_bytes", "Bytes of all blocks in the database, after compression.");
         store_flushed_revision: IntGauge = gauge("mechi_store_flushed_revision", "The newest revision in the database.");
-        writable_bytes: IntGauge = gauge("mechi_writable_bytes", "Bytes of writes until the disk's bound.");
+        writable_bytes: IntGauge = gauge("mechi_writable_bytes", "Bytes of writes that the member takes before they wait for it to free space.");
         store_unflushed_bytes: IntGauge = gauge("mechi_store_unflushed_bytes", "Bytes of the revisions that wait for a flush to the database.");
         store_reads_total: IntCounter = counter("mechi_store_reads_total", "Frames that were read from the database, also for snapshots, merges and scrubbing.");
         resident_bytes: IntGauge = gauge("mechi_resident_bytes", "Bytes of the key index and of the values in memory.");

@@ -3,8 +3,7 @@
 //! Sizes and thresholds are tiny, so that a short run rolls segments, makes checkpoints and evicts values many times.
 
 use super::fault_kind::FaultKind;
-use crate::tested_core::keeper::{MemoryBudget, Policy};
-use crate::tested_core::limits::RAFT_MESSAGE_BYTES_MAX;
+use crate::tested_core::keeper::{Budget, MemoryBudget, Policy};
 use crate::tested_core::store::catalog::Sizes;
 use crate::tested_core::wal::WalOptions;
 use mechi_harness::rng::Rng;
@@ -15,8 +14,8 @@ use std::time::Duration;
 /// The free space that a database write needs in addition to the size of its records.
 pub(crate) const STORE_SPARE_BYTES: u64 = 4 << 10;
 
-/// Bytes of entries in one append, in a run with small disks.
-const SMALL_APPEND_BYTES: u64 = 2 << 10;
+/// The smallest unit of a budget. It holds a few of the largest commands.
+const UNIT_BYTES_MIN: u64 = 8 << 10;
 
 /// The names of the faults that are active throughout a run, instead of being injected and healed.
 pub(crate) const BACKGROUND_FAULTS: [&str; 5] = ["Operator", "Loss", "Duplicates", "Reordering", "Skew"];
@@ -76,9 +75,8 @@ pub struct Options {
     pub fills_disk_on_snapshot_request: bool,
     /// Bytes at which a generation of the database is full.
     pub generation_bytes: u64,
-    /// The space for data on each member's disk, in multiples of the keeper policy's `upkeep_bytes`. Empty if the disks
-    /// are unlimited.
-    pub disk_size_factors: Vec<u64>,
+    /// The size of each member's disk, in units of the budget. Empty if the disks are unlimited.
+    pub disk_units: Vec<u64>,
     /// How long a message takes.
     pub latency: DelayRange,
     /// Messages lost, in a thousand, while nothing is wrong.
@@ -152,7 +150,7 @@ impl Options {
             enabled_faults_percent,
             fault_weights: draw_fault_weights(&mut swarm_rng, enabled_faults_percent),
             generation_bytes: *store_rng.pick(&[512, 2 << 10, 16 << 10]),
-            disk_size_factors: draw_disk_size_factors(seed, members),
+            disk_units: draw_disk_units(seed, members),
             tick_ms,
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
@@ -195,7 +193,7 @@ impl Options {
         let segment_bytes = self.segment_bytes.min(*rng.pick(&[4 << 10, 16 << 10, 64 << 10]));
 
         // On a small disk the size stays fixed, since the last life's ballast must cover `first_segment_reserve`.
-        let is_disk_small = !self.disk_size_factors.is_empty();
+        let is_disk_small = !self.disk_units.is_empty();
         Self {
             segment_bytes: if is_disk_small { self.segment_bytes } else { segment_bytes },
             log_window_bytes: *rng.pick(&LOG_WINDOW_BYTES),
@@ -224,10 +222,7 @@ impl Options {
 
     /// The keeper's thresholds, scaled to this run's data and time.
     pub(crate) fn keeper_policy(&self) -> Policy {
-        let wal_ballast = self.segment_bytes + self.first_segment_reserve();
         let election_timeout = Duration::from_micros(self.election_us());
-        let spare = self.segment_bytes + self.clients * self.value_bytes + (16 << 10);
-
         Policy {
             budget: MemoryBudget { limit: self.resident_bytes },
             flush_bytes: self.flush_bytes,
@@ -238,16 +233,21 @@ impl Options {
             checkpoint_log_bytes: self.snapshot_log_bytes,
             idle_after: election_timeout * 2,
             segment_bytes: self.segment_bytes,
-            disk_fixed_bytes: spare + 6 * (self.segment_bytes + self.snapshot_log_bytes) + 2 * self.generation_bytes,
-            disk_spare_bytes: spare,
-            generation_bytes: self.generation_bytes,
+            generation_overhead_bytes: 0,
             store_spare_bytes: STORE_SPARE_BYTES,
-            // Allow one transaction per client, with two values and two sectors (1,024 bytes) for its WAL batch.
-            upkeep_bytes: 2 * self.segment_bytes + self.clients * (2 * self.value_bytes + 1_024) + (16 << 10),
-            ballast_bytes: (wal_ballast + 2 * STORE_SPARE_BYTES, wal_ballast + (64 << 10)),
-            patience: election_timeout * 2,
             ..Policy::default()
         }
+    }
+
+    /// The budget of a member with a disk of `disk_bytes`, whose data has taken at most `stored_bytes` so far. On an
+    /// unlimited disk, the quota is just that, so that every run tests the formula.
+    pub(crate) fn budget(&self, disk_bytes: Option<u64>, stored_bytes: u64) -> Budget {
+        Budget::with_unit(self.unit_bytes(), disk_bytes, disk_bytes.is_none().then_some(stored_bytes))
+    }
+
+    fn unit_bytes(&self) -> u64 {
+        let for_log = if self.disk_units.is_empty() { self.snapshot_log_bytes / 2 } else { 0 };
+        self.segment_bytes.max(for_log).max(UNIT_BYTES_MIN)
     }
 
     /// The database's layout. Its frames are tiny, so that a few records fill one.
@@ -260,20 +260,17 @@ impl Options {
     /// The server needs no such reserve, because its first segment is smaller than the database's spare bytes. Here
     /// every segment has the full size.
     pub(crate) fn first_segment_reserve(&self) -> u64 {
-        if self.disk_size_factors.is_empty() { 0 } else { self.segment_bytes }
+        if self.disk_units.is_empty() { 0 } else { self.segment_bytes }
     }
 
-    /// Bytes of entries in one append. A small disk's reserves are scaled down, so the appends that they must cover are
-    /// scaled down too.
+    /// Bytes of entries in one append. As on a real disk, they are a part of a unit.
     pub(crate) fn append_bytes(&self) -> u64 {
-        if self.disk_size_factors.is_empty() { RAFT_MESSAGE_BYTES_MAX } else { SMALL_APPEND_BYTES }
+        self.unit_bytes() / 2
     }
 
     /// The size of a member's disk, or `None` if it is unlimited.
     pub(crate) fn disk_bytes(&self, member: u64) -> Option<u64> {
-        let factor = self.disk_size_factors.get(member as usize - 1)?;
-        let Policy { upkeep_bytes, ballast_bytes: (_, ballast), .. } = self.keeper_policy();
-        Some(3 * self.segment_bytes + ballast + (1 + factor) * upkeep_bytes)
+        Some(self.disk_units.get(member as usize - 1)? * self.unit_bytes())
     }
 
     /// The time between two readings of a keeper's clock. On a busy CPU, this is so long that the keeper handles only
@@ -306,14 +303,14 @@ impl Options {
 }
 
 /// Every fifth run has small disks. In a third of these runs, all disks have the same size.
-fn draw_disk_size_factors(seed: u64, members: u64) -> Vec<u64> {
+fn draw_disk_units(seed: u64, members: u64) -> Vec<u64> {
     if seed % 5 != 4 {
         return Vec::new();
     }
 
     let mut rng = Rng::new(seed ^ 0x6469_736b_5f73_697a);
-    let factors: &[u64] = if rng.chance(33) { &[3] } else { &[3, 4, 8] };
-    (0..members).map(|_| *rng.pick(factors)).collect()
+    let units: &[u64] = if rng.chance(33) { &[48] } else { &[48, 56, 128] };
+    (0..members).map(|_| *rng.pick(units)).collect()
 }
 
 /// Draws the period, in election timeouts, during which a keeper gets no CPU. In most runs it is empty.

@@ -33,6 +33,16 @@ impl DiskSpace {
         }
     }
 
+    /// The size of the disk, unless it is unlimited.
+    pub(crate) fn size(&self) -> Option<u64> {
+        self.size
+    }
+
+    /// Bytes of all that the member keeps on the disk beside its database.
+    pub(crate) fn bytes_beside_database(&self, disk: &SimDisk) -> u64 {
+        disk.used() + self.received.get() + self.ballast_bytes()
+    }
+
     /// Whether another program has files on the disk.
     pub(crate) fn is_shared(&self) -> bool {
         self.capacity_while_shared.get().is_some()

@@ -2,13 +2,15 @@
 //!
 //! The cluster must refuse new data before its disks are completely full, still serve reads, and accept a delete and a
 //! compaction. Every member must then accept puts again, without further intervention. This must work even if another
-//! program has taken the remaining space on all disks, or if a member was killed.
+//! program has taken the remaining space on all disks, or if a member was killed. Only a member that is behind on such
+//! a disk waits until the other program's files are removed.
 //!
 //! A put that has timed out may still be applied after the delete, and fill the disks again. Only then must the
 //! operator delete a second time.
 
 use super::staging::{TimeLimit, wait_for_leader, wait_for_outcome};
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
+use crate::process::Process;
 use crate::tested_core::limits::REQUEST_TIMEOUT_MS;
 use crate::tested_core::outcome::Error;
 use crate::violation::Checked;
@@ -36,6 +38,9 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
     let has_put_timed_out =
         (first_put..world.next_op()).any(|op| world.operation(op).outcome == Some(Outcome::Unknown));
 
+    let last_index = world.processes().map(|(_, process)| process.last_index()).max();
+    let is_behind = |member: &u64| world.nodes[member].process.as_ref().map(Process::last_index) < last_index;
+    let behind: Vec<u64> = world.member_ids().filter(is_behind).collect();
     if rng.chance(60) {
         for node in world.nodes.values() {
             node.machine.fill_disk(0);
@@ -48,6 +53,7 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
     }
 
     delete_and_compact(world)?;
+    remove_foreign_files(world, behind);
     if let Err(violation) = put_through_each_member(world) {
         if !has_late_put(world)? {
             return Err(violation);
@@ -56,13 +62,18 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
         put_through_each_member(world)?;
     }
 
-    for node in world.nodes.values() {
-        node.machine.space.remove_foreign_files(&node.machine.disk);
-    }
+    remove_foreign_files(world, world.member_ids());
     if has_put_timed_out {
         delete_late_puts(world)?;
     }
     Ok(())
+}
+
+fn remove_foreign_files(world: &World, members: impl IntoIterator<Item = u64>) {
+    for member in members {
+        let machine = &world.nodes[&member].machine;
+        machine.space.remove_foreign_files(&machine.disk);
+    }
 }
 
 /// A member waits longer than the simulated clients, so it may resend their puts even after the cluster has recovered.
@@ -81,7 +92,8 @@ fn delete_late_puts(world: &mut World) -> Checked {
 /// Writes through all members until they refuse every put of a round, because their data has filled the disks.
 ///
 /// A disk that only appears full does not count. It may hold so little data that deleting all of it frees less than the
-/// reserves, and the member is then right to refuse puts for as long as another program takes the rest.
+/// free space that growth needs, and the member is then right to refuse puts for as long as another program takes the
+/// rest.
 fn write_until_refused(world: &mut World, rng: &mut Rng) -> Checked {
     let puts_per_member = 1 + rng.below(3);
     for _ in 0..ROUNDS_MAX {

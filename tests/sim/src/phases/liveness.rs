@@ -57,7 +57,7 @@ pub(super) fn check_members_converge(world: &mut World) -> Checked {
 
 /// Runs until every request has its answer or has timed out.
 pub(super) fn wait_for_pending_requests(world: &mut World) -> Checked {
-    world.run_for(world.probe_timeout() + world.options.election_us())
+    world.run_for(world.client_timeout() + world.options.election_us())
 }
 
 /// V2: every member serves a write.

@@ -53,7 +53,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
 
     // The probes so far may have raised the success rate. The next phase provokes refusals on purpose.
     has_enough_successes |= is_success_rate_enough(world);
-    if !world.options.disk_size_factors.is_empty() {
+    if !world.options.disk_units.is_empty() {
         full_disks::check_recovery(world)?;
     }
 
@@ -71,7 +71,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
 /// grow with the planned operations, so a run that has planned more may end without them.
 fn run_load(world: &mut World) -> Checked {
     let election_timeout = world.options.election_us();
-    let slowdown = if world.options.disk_size_factors.is_empty() { 1 } else { SMALL_DISK_SLOWDOWN_MAX };
+    let slowdown = if world.options.disk_units.is_empty() { 1 } else { SMALL_DISK_SLOWDOWN_MAX };
     let planned_timeouts = world.options.faults * ELECTION_TIMEOUTS_PER_FAULT_MAX * slowdown;
 
     while needs_more_load(world, world.options.operations) && !world.plan.is_over(world.now) {

@@ -68,8 +68,8 @@ impl Process {
             Effect::Send { to, message, .. } => outputs.push(send(to, PeerMessage::Raft(message))),
             Effect::Forward { to, batch } => outputs.push(send(to, PeerMessage::Batch(batch))),
             Effect::Digest { to, index, chain } => outputs.push(send(to, PeerMessage::Digest { index, chain })),
-            Effect::SendSnapshot { to, index, term, keeps_reserves } => {
-                outputs.push(Output::OfferSnapshot { to: to.0, index, term, keeps_reserves });
+            Effect::SendSnapshot { to, index, term } => {
+                outputs.push(Output::OfferSnapshot { to: to.0, index, term });
             }
 
             Effect::Answered { token, answer } => outputs.push(self.on_answer(token.0, answer)?),

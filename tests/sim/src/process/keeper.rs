@@ -53,6 +53,8 @@ pub(super) struct KeeperHistory {
     baseline_revisions: Option<u64>,
     /// The keeper's last report of its room.
     room: Room,
+    /// The most stored bytes that it has reported.
+    stored_bytes_max: u64,
 }
 
 impl Process {
@@ -88,7 +90,8 @@ impl Process {
     /// Whether the WAL since the checkpoint is at least twice the size that should trigger the next one.
     fn is_checkpoint_overdue(&self) -> bool {
         let newest = self.keeper.checkpoint_index();
-        let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
+        let in_checkpoint = self.catalog.stored_checkpoint().map_or(0, |checkpoint| checkpoint.tally.bytes);
+        let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes().max(in_checkpoint) / 2);
         self.wal_stage.recorded_snapshot >= newest && self.wal.bytes_since(newest) >= 2 * trigger_bytes
     }
 
@@ -155,7 +158,9 @@ impl Process {
         call: impl FnOnce(&mut Keeper<SimDisk>, &KeeperHost<'_>) -> Result<T, Fatal>,
     ) -> Checked<T> {
         let database_bytes_before = self.space.database_bytes();
+        let budget = self.options.budget(self.space.size(), self.keeper_history.stored_bytes_max);
         let host = KeeperHost {
+            budget,
             state: RefCell::new(&mut self.state),
             catalog: RefCell::new(&mut self.catalog),
             store: &self.store,
@@ -176,7 +181,8 @@ impl Process {
 
         let KeeperHost { time, room, .. } = host;
         self.keeper_history.time = time.get();
-        if let Some(room) = room.get() {
+        if let Some((room, stored_bytes)) = room.get() {
+            self.keeper_history.stored_bytes_max = self.keeper_history.stored_bytes_max.max(stored_bytes);
             self.keeper_history.room = room;
             self.core.feed(now, Input::Room(room));
         }
@@ -239,12 +245,11 @@ impl Process {
 
     /// The size of all files of the member, including its database.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.disk.used() + self.store.bytes()
+        self.space.bytes_beside_database(&self.disk) + self.store.bytes()
     }
 
-    /// The largest size of the live data in the state or in the checkpoint.
-    pub(crate) fn live_bytes_max(&self) -> u64 {
-        let in_checkpoint = self.catalog.stored_checkpoint().map_or(0, |checkpoint| checkpoint.tally.bytes);
-        in_checkpoint.max(self.state.mvcc.live_bytes())
+    /// The most that the live data has taken in the database of this process.
+    pub(crate) fn stored_bytes_max(&self) -> u64 {
+        self.keeper_history.stored_bytes_max
     }
 }

@@ -5,7 +5,7 @@ use crate::hardware::disk_space::DiskSpace;
 use crate::tested_core::apply::state::State;
 use crate::tested_core::disk::sim::SimDisk;
 use crate::tested_core::input::Room;
-use crate::tested_core::keeper::{Event, FreeSpace, Host};
+use crate::tested_core::keeper::{Budget, Event, FreeSpace, Host};
 use crate::tested_core::mvcc::Mvcc;
 use crate::tested_core::store::Store;
 use crate::tested_core::store::catalog::Catalog;
@@ -23,6 +23,7 @@ pub(super) struct KeeperHost<'a> {
     pub(super) store: &'a MemStore,
     pub(super) disk: &'a SimDisk,
     pub(super) space: &'a DiskSpace,
+    pub(super) budget: Budget,
     pub(super) wal: &'a Wal<SimDisk>,
     pub(super) wal_queue: RefCell<&'a mut Vec<WalRequest>>,
     /// The index of the snapshot that the WAL has recorded last.
@@ -38,8 +39,8 @@ pub(super) struct KeeperHost<'a> {
     pub(super) time: Cell<Duration>,
     /// The time that passes between two readings of the clock.
     pub(super) clock_step: Duration,
-    /// The keeper's last report of how much data still fits. The process passes it to the core after the call.
-    pub(super) room: Cell<Option<Room>>,
+    /// The keeper's last report of its room and of its stored bytes. The process passes it on after the call.
+    pub(super) room: Cell<Option<(Room, u64)>>,
 }
 
 impl Host for KeeperHost<'_> {
@@ -96,8 +97,12 @@ impl Host for KeeperHost<'_> {
         FreeSpace { data, wal: None, ballast: self.space.ballast_bytes() }
     }
 
-    fn resize_ballast(&self, bytes: u64) -> bool {
-        self.space.resize_ballast(self.disk, bytes)
+    fn budget(&self) -> Budget {
+        self.budget
+    }
+
+    fn resize_ballast(&self, bytes: u64) {
+        self.space.resize_ballast(self.disk, bytes);
     }
 
     fn delete_evidence(&self) {}
@@ -108,7 +113,7 @@ impl Host for KeeperHost<'_> {
                 self.wal_queue.borrow_mut().push(WalRequest::RecordSnapshot { index, term });
             }
             Event::Trim(index) => self.wal_queue.borrow_mut().push(WalRequest::Trim(index)),
-            Event::Room(room) => self.room.set(Some(room)),
+            Event::Room { room, stored_bytes } => self.room.set(Some((room, stored_bytes))),
             _ => {}
         }
     }

@@ -77,7 +77,7 @@ pub(crate) enum Output {
     Send { to: u64, message: PeerMessage },
     Reply { op: u64, outcome: Outcome },
     SendWatchResponse { stream: u64, message: Bytes, cost: usize },
-    OfferSnapshot { to: u64, index: Index, term: Term, keeps_reserves: bool },
+    OfferSnapshot { to: u64, index: Index, term: Term },
     RoleChanged(Role),
     PersistRequested(Vec<Record>),
     Committed(Vec<Entry>),

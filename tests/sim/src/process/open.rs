@@ -231,7 +231,7 @@ fn start_core(
         tick_ms: options.tick_ms,
         heartbeat_ticks: 1,
         election_ticks: options.election_ticks as usize,
-        log_window_bytes: options.log_window_bytes,
+        log_window_bytes: options.log_window_bytes.min(options.budget(None, 0).generation_bytes() as usize),
         append_bytes: options.append_bytes(),
         // Simulated requests are far apart, so a leader must delay an entry for a long time to batch it with the next
         // one.

@@ -4,7 +4,6 @@
 //! stage waits for space. D7: only another program may fill the disk, never the member's own files.
 
 use super::Process;
-use crate::config::options::STORE_SPARE_BYTES;
 use crate::invariants::wal::WalModel;
 use crate::tested_core::input::{Input, Ticket};
 use crate::tested_core::types::{Index, MemberId, MonoMillis, Term};
@@ -131,15 +130,12 @@ impl Process {
 
         let mut result = self.wal.append(&batch.records);
         let needs_ballast = matches!(result, Err(Error::Full(_)));
-        // Release the ballast piece by piece, until the batch fits.
-        while matches!(result, Err(Error::Full(_))) && self.space.ballast_bytes() > 0 {
-            self.space.resize_ballast(&self.disk, self.space.ballast_bytes().saturating_sub(STORE_SPARE_BYTES));
+        if needs_ballast {
+            self.space.resize_ballast(&self.disk, 0);
             result = self.wal.append(&batch.records);
         }
 
-        // A member that is short of room may use its ballast for deletes, and for entries that the quorum needs.
-        let is_overdrawn = matches!(result, Err(Error::Full(_))) || (needs_ballast && !self.is_short_of_space());
-        if is_overdrawn && !self.space.is_shared() {
+        if needs_ballast && !self.space.is_shared() {
             return Err(format!("D7: {} has filled its own disk, and its WAL waits", self.id));
         }
 

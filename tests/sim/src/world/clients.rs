@@ -5,7 +5,6 @@ use super::event::Event;
 use crate::clients::operation::{ClientRequest, OPERATOR_CLIENT, Operation, Outcome, PROBE_CLIENT};
 use crate::config::options::DelayRange;
 use crate::recording::event_log::Note;
-use crate::tested_core::limits::THROTTLE_HORIZON_MS;
 use crate::tested_core::outcome::Error;
 use crate::violation::Checked;
 use mechi_proto::etcdserverpb::PutRequest;
@@ -56,7 +55,7 @@ impl World {
         self.operations.push(Operation { client, member, request, invoked_at, returned_at: None, outcome: None });
 
         self.schedule_after_latency(Event::Request { op });
-        let timeout = if client == PROBE_CLIENT { self.probe_timeout() } else { self.client_timeout() };
+        let timeout = if client == PROBE_CLIENT { self.client_timeout() } else { self.client_timeout() };
         self.schedule(timeout, Event::Timeout { op });
         op
     }
@@ -145,15 +144,8 @@ impl World {
         DelayRange { min: max / 8, max }
     }
 
-    pub(super) fn client_timeout(&self) -> u64 {
+    pub(crate) fn client_timeout(&self) -> u64 {
         GIVE_UP_ELECTION_TIMEOUTS * self.options.election_us()
-    }
-
-    /// How long a probe of liveness waits. The leader and a follower may each hold a write back for the throttle's
-    /// horizon, which does not shrink with the simulated election timeout. They do so even on an unlimited disk, to
-    /// keep their files within their bound.
-    pub(crate) fn probe_timeout(&self) -> u64 {
-        self.client_timeout() + 2 * THROTTLE_HORIZON_MS * 1_000
     }
 
     /// The number that the next operation gets.

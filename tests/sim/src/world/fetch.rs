@@ -5,7 +5,6 @@
 use super::event::Event;
 use crate::config::options::{Options, STORE_SPARE_BYTES};
 use crate::hardware::machine::Machine;
-use crate::tested_core::keeper::FetchSpace;
 use crate::tested_core::recovery::restore::Filling;
 use crate::tested_core::snapshot::chunk;
 use crate::tested_core::snapshot::stream::Stream;
@@ -20,10 +19,8 @@ use std::sync::Arc;
 pub(super) struct Fetch {
     pub(super) source: Source,
     pub(super) checkpoint: Arc<Checkpoint>,
-    /// Whether the receiver must keep room for a later snapshot.
-    keeps_reserves: bool,
     /// `None` before the first step.
-    filling: Option<(Filling, FetchSpace)>,
+    filling: Option<Filling>,
     /// The revision from which the next chunk goes on.
     next: Revision,
 }
@@ -51,8 +48,8 @@ pub(super) enum Progress {
 }
 
 impl Fetch {
-    pub(super) fn new(source: Source, checkpoint: Arc<Checkpoint>, keeps_reserves: bool) -> Self {
-        Self { source, checkpoint, keeps_reserves, filling: None, next: Revision::default() }
+    pub(super) fn new(source: Source, checkpoint: Arc<Checkpoint>) -> Self {
+        Self { source, checkpoint, filling: None, next: Revision::default() }
     }
 
     /// Copies the next chunk from the source's `store` to the `receiver`. The fetch fails if that has no room.
@@ -61,7 +58,7 @@ impl Fetch {
     ///
     /// D8: a pinned checkpoint has all its records, whatever the source has merged or removed since.
     pub(super) fn step(&mut self, store: &MemStore, receiver: &mut Machine, options: &Options) -> Checked<Progress> {
-        let Some((mut filling, mut need)) = self.filling.take() else { return Ok(self.begin(receiver, options)) };
+        let Some(mut filling) = self.filling.take() else { return Ok(self.begin(receiver, options)) };
         let Checkpoint { meta, tally, .. } = &*self.checkpoint;
         let lost = |error| format!("D8: the snapshot at {} is not whole: {error}", meta.applied_index);
         let received = receiver.received.clone().expect("the first step has made it");
@@ -70,13 +67,9 @@ impl Fetch {
         let stream = Stream { checkpoint: &self.checkpoint, store, chunk_bytes, give_way: || {} };
         let progress = match stream.chunk(self.next).map_err(lost)? {
             Some((chunk, file)) => {
-                need.advance(&chunk);
-                if !make_room(need, receiver) {
-                    return Ok(Progress::Failed);
-                }
                 filling.add(&*received, &chunk::decode(&chunk, &file, "chunk").map_err(lost)?).map_err(lost)?;
                 self.next = chunk.end();
-                self.filling = Some((filling, need));
+                self.filling = Some(filling);
                 Progress::Ongoing
             }
             None => {
@@ -92,23 +85,16 @@ impl Fetch {
     /// Begins the new database, if there is room for all of it, and for the WAL segment of the next start.
     fn begin(&mut self, receiver: &mut Machine, options: &Options) -> Progress {
         receiver.remove_received();
-        let reserve_bytes = STORE_SPARE_BYTES + options.first_segment_reserve();
-        let need = FetchSpace::new(self.checkpoint.stored_live_bytes(), self.checkpoint.tally.bytes, reserve_bytes);
-        let first_need =
-            if self.keeps_reserves { need.keeping_reserves(receiver.space.database_bytes()) } else { need };
-        if !make_room(first_need, receiver) {
+        let Machine { disk, space, .. } = &*receiver;
+        let budget = options.budget(space.size(), 0);
+        let file_bytes = options.keeper_policy().new_database_bytes(self.checkpoint.stored_live_bytes(), &budget);
+        let needed_bytes = file_bytes + STORE_SPARE_BYTES + options.first_segment_reserve();
+        if budget.lacks_for_snapshot(file_bytes) > 0 || space.free_bytes(disk).is_some_and(|free| free < needed_bytes) {
             return Progress::Failed;
         }
 
         receiver.received = Some(Rc::default());
-        self.filling = Some((Filling::new(options.sizes()), need));
+        self.filling = Some(Filling::new(options.sizes()));
         Progress::Ongoing
     }
-}
-
-/// Releases the ballast that the next step needs. Returns whether all remaining steps fit.
-fn make_room(need: FetchSpace, Machine { disk, space, .. }: &Machine) -> bool {
-    let Some(free_bytes) = space.free_bytes(disk) else { return true };
-    let Some(release_bytes) = need.ballast_to_release(free_bytes, space.ballast_bytes()) else { return false };
-    space.resize_ballast(disk, space.ballast_bytes() - release_bytes)
 }

@@ -1,4 +1,4 @@
-//! Schedules the steps of a member's keeper, and decides whether the member's files stay within their bound (D6).
+//! Schedules the steps of a member's keeper, and decides whether the member's files stay within their budget (D6).
 
 use super::World;
 use super::event::Event;
@@ -6,16 +6,12 @@ use crate::process::Process;
 use crate::tested_core::keeper::Step;
 use crate::violation::Checked;
 
-/// A member's files may take up to `disk_fixed_bytes + LIVE_MULTIPLE * peak live bytes`.
-const LIVE_MULTIPLE: u64 = 7;
-
 /// The member whose keeper gets no CPU for a while in some runs.
 const STARVED_MEMBER: u64 = 1;
 
 impl World {
     /// Does one step, and schedules the next. `life` identifies the member's current process among its restarts.
     pub(super) fn step_keeper(&mut self, member: u64, life: u64) -> Checked {
-        self.check_disk_bound(member)?;
         if self.is_keeper_starved(member) {
             self.schedule(self.options.tick_ms * 1_000, Event::Keep { member, life });
             return Ok(());
@@ -63,23 +59,16 @@ impl World {
         cpu_wait + step.pause.map_or(pause_max, |pause| pause_max.min(pause.as_micros() as u64))
     }
 
-    /// D6: once a member's files are within their bound, they must stay within it. A snapshot transfer, damage or a
-    /// full disk suspends the rule until the files are back within the bound.
-    fn check_disk_bound(&mut self, member: u64) -> Checked {
-        let process = self.nodes[&member].expect_process();
-        let used = process.file_bytes();
-        self.live_bytes_max = self.live_bytes_max.max(process.live_bytes_max());
-        let bound = self.options.keeper_policy().disk_fixed_bytes + LIVE_MULTIPLE * self.live_bytes_max;
+    /// D6: a member's files never exceed the formula of its budget.
+    pub(super) fn check_budget(&mut self, member: u64) -> Checked {
+        let Some(process) = &self.nodes[&member].process else { return Ok(()) };
+        self.stored_bytes_max = self.stored_bytes_max.max(process.stored_bytes_max());
+        let budget = self.options.budget(self.options.disk_bytes(member), self.stored_bytes_max);
 
-        let node = self.node_mut(member);
-        let has_disk_fault = !node.machine.full_disk_faults.is_empty() || !node.machine.damages.is_empty();
-        let is_excused = node.fetch.is_some() || has_disk_fault;
-        let is_bound_in_force = node.was_within_disk_bound && !is_excused;
-        if is_bound_in_force && used > bound {
-            return Err(format!("D6: the files of {member} take {used} bytes, their bound is {bound}"));
+        let (used, bound) = (process.file_bytes(), budget.total_bytes());
+        if used > bound {
+            return Err(format!("D6: the files of {member} take {used} bytes of {bound}: {}", process.describe_disk()));
         }
-
-        node.was_within_disk_bound = used <= bound && !is_excused;
         Ok(())
     }
 }

@@ -79,8 +79,8 @@ pub(crate) struct World {
 
     pub(crate) raft: RaftChecker,
     avoidance: leader_avoidance::Observation,
-    /// The peak of the live data on any member.
-    live_bytes_max: u64,
+    /// The most that the live data has taken in any member's database.
+    stored_bytes_max: u64,
 
     pub(crate) log: EventLog,
     pub(crate) trace: Option<Box<Trace>>,
@@ -149,7 +149,7 @@ impl World {
             last_stream_id: 0,
             raft: RaftChecker::new(Configuration::founding((1..=options.members).map(MemberId))),
             avoidance: Default::default(),
-            live_bytes_max: 0,
+            stored_bytes_max: 0,
             log,
             trace: is_traced.then(Box::default),
             counters: Counters::default(),

@@ -34,9 +34,6 @@ pub(crate) struct Node {
     pub(crate) role: Role,
     /// The highest applied index that its reads have shown, across all its processes.
     pub(super) read_index_max: Index,
-    /// Whether the member's files were within their size bound at the last check, with no snapshot transfer or disk
-    /// fault in progress.
-    pub(super) was_within_disk_bound: bool,
 }
 
 /// Which steps of a process are already in the event queue, so that none is scheduled twice.
@@ -64,7 +61,6 @@ impl Node {
             clock_jumps_ms: BTreeMap::new(),
             role: Role::default(),
             read_index_max: 0,
-            was_within_disk_bound: true,
         }
     }
 

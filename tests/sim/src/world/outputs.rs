@@ -26,8 +26,8 @@ impl World {
             Output::Send { to, message } => self.send_to_peer(member, to, &message)?,
             Output::Reply { op, outcome } => self.send_reply(member, op, outcome)?,
             Output::SendWatchResponse { stream, message, cost } => self.send_to_watcher(member, stream, message, cost),
-            Output::OfferSnapshot { to, index, term, keeps_reserves } => {
-                self.offer_snapshot(member, to, index, term, keeps_reserves);
+            Output::OfferSnapshot { to, index, term } => {
+                self.offer_snapshot(member, to, index, term);
             }
             Output::RoleChanged(role) => self.on_role_changed(member, role)?,
             Output::PersistRequested(records) => {

@@ -90,8 +90,7 @@ impl World {
 
         let donor = self.node_mut(repair.donor.member).expect_process_mut();
         let Some(fetch) = &mut repair.fetch else {
-            repair.fetch =
-                donor.checkpoint_for_repair(barrier)?.map(|checkpoint| Fetch::new(repair.donor, checkpoint, false));
+            repair.fetch = donor.checkpoint_for_repair(barrier)?.map(|checkpoint| Fetch::new(repair.donor, checkpoint));
             return Ok(if self.now < repair.snapshot_deadline { Progress::Ongoing } else { Progress::Failed });
         };
 

@@ -11,7 +11,7 @@ use crate::tested_core::types::{Index, Term};
 use crate::violation::Checked;
 
 impl World {
-    pub(super) fn offer_snapshot(&mut self, from: u64, to: u64, index: Index, term: Term, keeps_reserves: bool) {
+    pub(super) fn offer_snapshot(&mut self, from: u64, to: u64, index: Index, term: Term) {
         self.log.note(self.now, Note::SnapshotOffered, &[from, to, index], || {
             format!("{from} offers snapshot {index} of term {term} to {to}")
         });
@@ -26,7 +26,7 @@ impl World {
             return;
         }
 
-        receiver.fetch = Some(Fetch::new(source, checkpoint, keeps_reserves));
+        receiver.fetch = Some(Fetch::new(source, checkpoint));
         let life = receiver.life;
         self.schedule_after_latency(Event::Fetch { member: to, life });
     }

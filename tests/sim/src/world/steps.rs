@@ -59,6 +59,7 @@ impl World {
         if self.exit_on_disk_error(member, result)?.is_none() {
             return Ok(());
         }
+        self.check_budget(member)?;
 
         if needs_settle {
             self.node_mut(member).scheduled.settle = true;

@@ -51,7 +51,7 @@ async fn a_full_disk_refuses_growth_and_recovers() {
     // Reads continue, with every acknowledged write.
     check(&server, &acknowledged).await;
 
-    // Deletes and compaction use a reserve of disk space, and free some.
+    // Deletes and compaction use the ballast, and free some.
     let mut client = server.client().await;
     for n in acknowledged.iter().filter(|n| *n % 2 == 0) {
         until("a full disk takes a delete", async || client.delete(key(*n)).await).await;
@@ -142,6 +142,38 @@ async fn deleting_a_scattered_part_of_the_data_frees_a_disk_that_another_program
     until("growth returns", async || client.put("again", "grown").await).await;
     check(&server, &acknowledged).await;
     server.never_logged("the sled database");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_that_compresses_may_exceed_the_disk_and_its_quota_says_so() {
+    let mut server = Server::mechi(&[]);
+    let _disk = server.on_small_disk(64);
+    let server = server.started();
+    let mut client = server.client().await;
+    for n in 0..800 {
+        client.put(key(n), vec![n as u8; 100_000]).await.expect("it takes little space");
+    }
+
+    let status = client.status().await.expect("answers");
+    assert!(status.db_size_quota > status.db_size_in_use, "{status:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lack_of_inodes_is_named_and_ends_by_itself() {
+    let (server, disk) = on_small_disk();
+    let acknowledged = fill(&server, 100).await;
+    disk.use_up_inodes();
+
+    let mut client = server.client().await;
+    until("growth is refused", async || client.put("small", "value").await.is_err()).await;
+    server.log_with("the disk has no free inodes");
+    assert!(metric(&server.endpoint(), r#"mechi_disk_lacking_bytes{cause="inodes"}"#) > Some(0.0));
+    client.delete("small").await.expect("the WAL needs no inode for this");
+
+    disk.free_inodes();
+    until("growth returns", async || client.put("again", "grown").await).await;
+    check(&server, &acknowledged).await;
+    server.never_logged("has failed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

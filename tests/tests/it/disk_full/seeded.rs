@@ -11,7 +11,6 @@ use mechi_harness::size;
 use mechi_harness::small_disk::SmallDisk;
 use mechi_harness::wait::until;
 use mechi_proto::etcdserverpb as pb;
-use pb::alarm_request::AlarmAction;
 use std::time::Instant;
 use tonic::Code;
 
@@ -74,12 +73,18 @@ impl Site {
         }
         self.fill(episode, lost).await;
 
+        let mut behind = Vec::from_iter(lost);
         if episode.is_rest_taken {
             std::thread::scope(|scope| {
                 for (disk, _) in &self.disks {
                     scope.spawn(|| disk.fill_at_rest());
                 }
             });
+            let leader = self.at_leader().await.status().await.expect("answers").raft_applied_index;
+            for n in (0..MEMBERS).filter(|n| Some(*n) != lost) {
+                let applied = async { anyhow::Ok(self.cluster.connect(n).await?.status().await?.raft_applied_index) };
+                behind.extend((!applied.await.is_ok_and(|applied| applied >= leader)).then_some(n));
+            }
         }
         if let Some(lost) = lost {
             self.cluster.spawn_only(lost).expect("it starts");
@@ -91,14 +96,12 @@ impl Site {
         for (disk, _) in self.disks.iter().filter(|(_, mib)| *mib > self.smallest_mib()) {
             disk.remove_filler();
         }
-        // The follower that was down had no data to free. It catches up on its full disk, but needs room for puts.
-        if let Some(lost) = lost {
-            let read = async || anyhow::Ok(self.cluster.connect(lost).await?.get("none").await?);
-            until("the follower catches up", read).await;
-            self.disks[lost].0.remove_filler();
+        // A member that is behind has no room to catch up.
+        for n in behind {
+            self.disks[n].0.remove_filler();
         }
         for n in 0..MEMBERS {
-            until("every member takes puts again", async || self.put_after_disarming(n).await).await;
+            until("every member takes puts again", async || self.put(n).await).await;
         }
         println!("  every member takes puts {:.1?} after the compaction", compacted.elapsed());
 
@@ -130,8 +133,7 @@ impl Site {
                     if put.is_ok() {
                         break;
                     }
-                    until("growth returns", async || self.put_after_disarming(self.cluster.leader().await?).await)
-                        .await;
+                    until("growth returns", async || self.put(self.cluster.leader().await?).await).await;
                 }
             }
         };
@@ -185,14 +187,10 @@ impl Site {
         until("a full cluster compacts", async || compact(&mut self.at_leader().await).await).await;
     }
 
-    /// Whether member `n` takes a put. On a large disk, the data may have reached the quota first.
-    async fn put_after_disarming(&self, n: usize) -> anyhow::Result<()> {
+    /// Whether member `n` takes a put.
+    async fn put(&self, n: usize) -> anyhow::Result<()> {
         self.assert_none_has_ended();
         let mut client = self.cluster.connect(n).await?;
-        for pb::AlarmMember { member_id, alarm } in client.alarms().await? {
-            let action = AlarmAction::Deactivate as i32;
-            client.maintenance.alarm(pb::AlarmRequest { action, member_id, alarm }).await?;
-        }
         client.put("again", "grown").await?;
         Ok(())
     }
@@ -276,7 +274,7 @@ mod long {
         // No key is deleted: the keys take only a fifth of each disk.
         until("a compaction", async || compact(&mut site.at_leader().await).await).await;
         for n in 0..MEMBERS {
-            until("every member takes puts", async || site.put_after_disarming(n).await).await;
+            until("every member takes puts", async || site.put(n).await).await;
         }
         site.cluster.wait_until_equal().await.expect("the members agree");
     }

@@ -7,7 +7,7 @@
 //! A stream that fails between two messages ends with a status. A stream that fails within a message is reset, since
 //! the client might otherwise take it for a short response.
 
-use crate::admission::response_budget::{Charge, OpenCall};
+use crate::admission::pool::{Charge, OpenCall};
 use crate::api::grpc::status::{self, Status};
 use crate::limits::WINDOWED_PIECE_BYTES;
 use crate::telemetry::metrics::grpc::{Counted, Frames, Method};

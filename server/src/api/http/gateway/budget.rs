@@ -3,7 +3,7 @@
 //! Such a response is *charged* to the budget of unsent responses until the HTTP client has taken it.
 
 use super::paths::Rpc;
-use crate::admission::response_budget::{Charge, Outbox};
+use crate::admission::pool::{Charge, Outbox};
 use crate::limits::UNSENT_SMALL_BYTES;
 use mechi_proto::PREFIX_BYTES;
 use std::sync::Arc;

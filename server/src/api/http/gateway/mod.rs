@@ -34,7 +34,7 @@ pub use json_objects::Splitter;
 pub use paths::requests;
 pub use request::to_protobuf;
 
-use crate::admission::response_budget::Outbox;
+use crate::admission::pool::Outbox;
 use crate::api::connection::{Ended, HangUp, Remote, Upgrades};
 use crate::api::grpc;
 use crate::config::Config;

@@ -6,7 +6,7 @@
 
 use super::json;
 use super::transcode::Transcoder;
-use crate::admission::response_budget::{self, Outbox};
+use crate::admission::pool::{self, Outbox};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
@@ -46,7 +46,7 @@ pub(super) async fn body(
 
         let length = text.len();
         let charge = outbox.charge_admitted(length, 0);
-        return Ok((Body::from(response_budget::guarded(text.into(), charge)), Some(length)));
+        return Ok((Body::from(pool::guarded(text.into(), charge)), Some(length)));
     }
 
     let mut transcoder = Transcoder::new(response_type, message_bytes);
@@ -97,6 +97,6 @@ impl LargeBody {
 
         let text = self.transcoder.take_text();
         let charge = self.outbox.charge_admitted(text.len(), 0);
-        Ok(Some(response_budget::guarded(text.into(), (charge, turn))))
+        Ok(Some(pool::guarded(text.into(), (charge, turn))))
     }
 }

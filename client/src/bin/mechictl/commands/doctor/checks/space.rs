@@ -55,16 +55,36 @@ pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
 fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
     let machine = [survey.name_at(visit)];
     let effect = if visit.is_stepped_out() { "has stepped out" } else { "refuses puts with NOSPACE" };
-    let text = format!(
-        "the disk of {} is full, so that member {effect}. Its data has {}",
-        machine[0],
-        bytes(visit.live_bytes())
-    );
+    let lacking = visit.samples("mechi_disk_lacking_bytes").find(|sample| sample.value > 0.0);
+    let cause = lacking.map(|sample| sample.label("cause"));
+    let amount = lacking.map(|sample| format!(", and it lacks {} of disk", bytes(sample.value as u64)));
 
-    Finding::critical(Cause::DiskFull, text)
-        .suggest_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory", "df -h")
-        .suggest("If the store itself fills the disk, see what can be deleted and compacted", format!("{ctl} du"))
-        .advise("The member accepts puts again as soon as there is room. There is no alarm to disarm")
+    let (name, data) = (&machine[0], bytes(visit.live_bytes()));
+    let finding = |trouble: String, amount: Option<String>| {
+        let text = format!("{trouble}, so that member {effect}. Its data has {data}{}", amount.unwrap_or_default());
+        Finding::critical(Cause::DiskFull, text)
+    };
+    let (shrink, du) = ("Or see what can be deleted and compacted", format!("{ctl} du"));
+
+    let finding = match cause {
+        Some("inodes") => finding(format!("the disk of {name} has no free inodes"), None).suggest_on(
+            &machine,
+            "Remove other programs' files. Keep the data directory",
+            "df -i",
+        ),
+        Some("file-system-quota") => finding(format!("the file system's quota for {name} is used up"), amount)
+            .advise("Raise the quota of the member's user or project")
+            .suggest(shrink, du),
+        Some("capacity") => finding(format!("the data has reached the most that the disk of {name} holds"), amount)
+            .advise("Enlarge the disk. The member needs its free space, so removing other files does not help")
+            .suggest(shrink, du),
+        Some("readers") => finding(format!("unfinished reads or backups keep too much compacted data on {name}"), None)
+            .advise("Let that member's long lists and snapshots finish, or end them"),
+        _ => finding(format!("the disk of {name} is full"), amount)
+            .suggest_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory", "df -h")
+            .suggest(shrink, du),
+    };
+    finding.advise("The member accepts puts again as soon as there is room. There is no alarm to disarm")
 }
 
 /// Checks the member that is closest to its quota, since the whole cluster refuses puts once any member reaches its

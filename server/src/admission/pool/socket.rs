@@ -70,7 +70,7 @@ impl Socket {
     }
 }
 
-/// Whether the queue holds more than the few bytes that the budget ignores.
+/// Whether the queue holds more than the few bytes that the pool ignores.
 fn has_backlog(queue: SendQueue) -> bool {
     queue.bytes > UNSENT_TINY_BYTES
 }

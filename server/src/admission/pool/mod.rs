@@ -1,4 +1,7 @@
-//! A shared memory budget for all responses and watch events that wait for their clients.
+//! One pool of memory for the requests of all clients, and for the responses and watch events that wait for them.
+//!
+//! A request counts while it is incomplete, and a large write until it is answered. Requests get what the responses
+//! leave, and at least half of the pool, so that unread responses keep no client out. Beyond that they are refused.
 //!
 //! Each connection has an [`Outbox`], and a response counts there, as a [`Charge`], until the socket has taken it.
 //!
@@ -6,23 +9,24 @@
 //! memory that the unread stream holds, the client would deadlock. So nothing waits for memory that a range or a watch
 //! holds:
 //!
-//! - If the budget has no room for a range, the range is sent in pieces that fit its client's HTTP/2 flow-control
+//! - If the pool has no room for a range, the range is sent in pieces that fit its client's HTTP/2 flow-control
 //!   window ([`Outbox::piece_turn`]).
-//! - If the budget has no room for a watch's events, the watch later catches up from history.
+//! - If the pool has no room for a watch's events, the watch later catches up from history.
 //! - Any other response waits, but only for other responses in its *lane*. A connection has separate lanes for small
 //!   and for large responses. These lanes keep draining, because gRPC libraries read such responses without the
 //!   application's help.
 //!
-//! If connections together use up the budget or the process's memory, [`Budget::shed`] closes some.
+//! If connections together use up the pool or the process's memory, [`Pool::shed`] closes some.
 
 mod shed;
 mod socket;
 
 pub use socket::Socket;
 
+use crate::config::limits::POOL_BYTES_MAX;
 use crate::limits::{
-    MEMORY_CHECK_GROWTH, SOCKET_UNSENT_BYTES_MAX, SOCKET_UNSENT_SHARE, UNSENT_BYTES_MAX, UNSENT_CONNECTION_BYTES_MIN,
-    UNSENT_MEMORY_SHARE, UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, UNSENT_TINY_BYTES, WINDOWED_PIECES_MAX,
+    MEMORY_CHECK_GROWTH, POOL_MARGIN_FRACTION, SOCKET_UNSENT_BYTES_MAX, SOCKET_UNSENT_SHARE,
+    UNSENT_CONNECTION_BYTES_MIN, UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, UNSENT_TINY_BYTES, WINDOWED_PIECES_MAX,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,39 +35,40 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// The budget of this process.
-pub static BUDGET: Budget = Budget::new(UNSENT_BYTES_MAX);
-
-/// Sizes the budget of this process.
-pub fn configure(memory_limit: u64) {
-    let share = usize::try_from(memory_limit / UNSENT_MEMORY_SHARE).unwrap_or(usize::MAX);
-    BUDGET.bytes_max.store(share.min(UNSENT_BYTES_MAX), Relaxed);
-}
+/// The pool of this process.
+pub static POOL: Pool = Pool::new(POOL_BYTES_MAX as usize);
 
 /// The bytes that all connections hold.
 #[derive(Debug)]
-pub struct Budget {
+pub struct Pool {
     bytes_max: AtomicUsize,
+    /// The bytes of responses.
     used: AtomicUsize,
+    /// The bytes of incomplete requests, and of large writes that are not answered yet.
+    incomplete: AtomicUsize,
+    writes: AtomicUsize,
     /// The part of `used` in the lanes of large responses.
     large: AtomicUsize,
-    /// Set while memory is critical. Even the smallest responses are then charged to the budget.
+    /// Set while memory is short. Even the smallest responses are then charged, so that a client which leaves them
+    /// unread counts as stalled.
     charges_tiny_responses: AtomicBool,
     /// Notified when the number of connections or open calls has grown by `MEMORY_CHECK_GROWTH`.
     crowding: Notify,
     /// The number of responses that wait for `released`. At most one response per lane waits there; the others wait for
     /// the lane's `turn`.
     waiting: AtomicUsize,
-    /// Notified when bytes return to the budget.
+    /// Notified when bytes return to the pool.
     released: Notify,
     outboxes: Mutex<Vec<Weak<Outbox>>>,
 }
 
-impl Budget {
+impl Pool {
     const fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max: AtomicUsize::new(bytes_max),
             used: AtomicUsize::new(0),
+            incomplete: AtomicUsize::new(0),
+            writes: AtomicUsize::new(0),
             large: AtomicUsize::new(0),
             charges_tiny_responses: AtomicBool::new(false),
             crowding: Notify::const_new(),
@@ -78,14 +83,42 @@ impl Budget {
         self.bytes_max.load(Relaxed)
     }
 
+    /// Changes the bound.
+    pub fn resize(&self, bytes_max: u64) {
+        self.bytes_max.store(usize::try_from(bytes_max).unwrap_or(usize::MAX), Relaxed);
+    }
+
     /// The bytes that wait for clients.
-    pub fn used(&self) -> usize {
+    pub fn response_bytes(&self) -> usize {
         self.used.load(SeqCst)
+    }
+
+    /// The bytes of requests.
+    pub fn request_bytes(&self) -> usize {
+        self.incomplete.load(Relaxed) + self.writes.load(Relaxed)
     }
 
     /// The bytes that are left.
     pub fn room(&self) -> usize {
-        self.bytes_max().saturating_sub(self.used())
+        self.bytes_max().saturating_sub(self.response_bytes() + self.request_bytes())
+    }
+
+    /// The bytes that all requests together may hold.
+    fn request_bytes_max(&self) -> usize {
+        self.bytes_max().saturating_sub(self.response_bytes()).max(self.bytes_max() / 2)
+    }
+
+    fn margin(&self) -> usize {
+        self.bytes_max() / POOL_MARGIN_FRACTION
+    }
+
+    /// The bytes that incomplete requests may hold. However many writes wait, that is enough for small requests.
+    pub(super) fn incomplete_bytes_max(&self) -> usize {
+        self.request_bytes_max().saturating_sub(self.writes.load(Relaxed) + self.margin()).max(self.margin())
+    }
+
+    pub(super) fn set_incomplete_bytes(&self, bytes: usize) {
+        self.incomplete.store(bytes, Relaxed);
     }
 
     /// The bound on the unsent bytes that the kernel holds for one client.
@@ -101,11 +134,12 @@ impl Budget {
     /// Makes the outbox of a new connection.
     pub fn outbox_of(&'static self, socket: Option<Arc<Socket>>) -> Arc<Outbox> {
         let outbox = Arc::new(Outbox {
-            budget: self,
+            pool: self,
             socket,
             lanes: Default::default(),
             pieces: Arc::new(Semaphore::new(WINDOWED_PIECES_MAX)),
             held: AtomicUsize::new(0),
+            writes: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),
             calls_peak: AtomicUsize::new(0),
             has_progressed: AtomicBool::new(false),
@@ -139,22 +173,22 @@ impl Budget {
 
     fn take(&'static self, bytes: usize) -> Used {
         self.used.fetch_add(bytes, SeqCst);
-        Used { budget: self, bytes }
+        Used { pool: self, bytes }
     }
 }
 
-/// A guard for bytes that were taken from a budget. Dropping it returns them.
+/// A guard for bytes that were taken from a pool. Dropping it returns them.
 #[derive(Debug)]
 struct Used {
-    budget: &'static Budget,
+    pool: &'static Pool,
     bytes: usize,
 }
 
 impl Drop for Used {
     fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, SeqCst);
-        if self.budget.waiting.load(SeqCst) > 0 {
-            self.budget.released.notify_waiters();
+        self.pool.used.fetch_sub(self.bytes, SeqCst);
+        if self.pool.waiting.load(SeqCst) > 0 {
+            self.pool.released.notify_waiters();
         }
     }
 }
@@ -162,15 +196,18 @@ impl Drop for Used {
 /// The bytes that one connection holds.
 #[derive(Debug)]
 pub struct Outbox {
-    budget: &'static Budget,
+    pool: &'static Pool,
     socket: Option<Arc<Socket>>,
 
     /// One lane for each [`Kind`]. Watch events are in none, so an unread watch does not stall its client's reads.
     lanes: [Lane; 3],
-    /// Bounds the number of unsent pieces, when ranges are sent piecewise because the budget has no room for them.
+    /// Bounds the number of unsent pieces, when ranges are sent piecewise because the pool has no room for them.
     pieces: Arc<Semaphore>,
     /// All bytes, including those that are shared with other connections.
     held: AtomicUsize,
+
+    /// The bytes of its large writes.
+    writes: AtomicUsize,
 
     /// Counts the open calls.
     calls: AtomicUsize,
@@ -215,7 +252,7 @@ impl Outbox {
     /// Counts a response of `bytes` if there is room now. A very small one needs no room.
     pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         if bytes <= UNSENT_TINY_BYTES {
-            let is_charged = self.budget.charges_tiny_responses.load(Relaxed);
+            let is_charged = self.pool.charges_tiny_responses.load(Relaxed);
             return Some(if is_charged { self.charge_admitted(bytes, 0) } else { Charge::default() });
         }
 
@@ -232,19 +269,34 @@ impl Outbox {
 
     /// Counts bytes that may wait indefinitely for their stream's window, if there is room now.
     ///
-    /// The charge is refused unless a quarter of the budget stays free. Such bytes alone can therefore never use up the
-    /// budget, which would cause connections to be closed.
+    /// The charge is refused unless a quarter of the pool stays free. Such bytes alone can therefore never use up the
+    /// pool, which would cause connections to be closed.
     pub fn try_charge_list(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        let quarter = self.budget.bytes_max() / 4;
-        let fits = self.lane(Kind::List).held.load(SeqCst) + bytes <= quarter && self.budget.room() >= quarter + bytes;
+        let quarter = self.pool.bytes_max() / 4;
+        let fits = self.lane(Kind::List).held.load(SeqCst) + bytes <= quarter && self.pool.room() >= quarter + bytes;
         if fits { Some(self.charge_lane(Kind::List, bytes)) } else { None }
     }
 
-    /// Waits until the connection may buffer one more piece of a range. Only ranges that the budget has no room for are
+    /// Waits until the connection may buffer one more piece of a range. Only ranges that the pool has no room for are
     /// sent this way.
     pub async fn piece_turn(self: &Arc<Self>) -> PieceTurn {
         let permit = self.pieces.clone().acquire_owned().await.expect("it is never closed");
         PieceTurn { outbox: self.clone(), permit }
+    }
+
+    /// Counts a write of `bytes` until the result is dropped; `None` if the pool has no room for it. A small one needs
+    /// no room. Only a connection's first write gets the pool's margin, so that one connection cannot keep others out.
+    pub fn hold_write(&self, bytes: usize) -> Option<HeldWrite<'_>> {
+        if bytes <= UNSENT_SMALL_BYTES {
+            return Some(HeldWrite { outbox: self, bytes: 0 });
+        }
+
+        let is_first = self.writes.fetch_add(bytes, Relaxed) == 0;
+        self.pool.writes.fetch_add(bytes, Relaxed);
+        let held = HeldWrite { outbox: self, bytes };
+
+        let margin = if is_first { 0 } else { self.pool.margin() };
+        (self.pool.request_bytes() + margin <= self.pool.request_bytes_max()).then_some(held)
     }
 
     /// Counts a call until the result is dropped.
@@ -253,7 +305,7 @@ impl Outbox {
         if calls.is_multiple_of(MEMORY_CHECK_GROWTH) {
             let earlier_peak = self.calls_peak.fetch_max(calls, Relaxed);
             if calls > earlier_peak {
-                self.budget.crowding.notify_one();
+                self.pool.crowding.notify_one();
             }
         }
         OpenCall(self.clone())
@@ -266,10 +318,10 @@ impl Outbox {
         }
 
         let _turn = self.lane(Kind::of(bytes)).turn.lock().await;
-        let _waiting = Waiting::begin(self.budget);
+        let _waiting = Waiting::begin(self.pool);
         loop {
             // Listening before the check ensures that no release is missed.
-            let released = self.budget.released.notified();
+            let released = self.pool.released.notified();
             if self.has_room(bytes) {
                 return self.charge_lane(Kind::of(bytes), bytes);
             }
@@ -278,7 +330,7 @@ impl Outbox {
     }
 
     /// Counts a message of `bytes` without checking for room, because its producer, such as the watch hub, has already
-    /// done so. `shared` is the part of `bytes` that [`Budget::share`] already counts in the budget.
+    /// done so. `shared` is the part of `bytes` that [`Pool::share`] already counts in the pool.
     pub fn charge_admitted(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
         self.hold(None, bytes, bytes - shared)
     }
@@ -288,7 +340,7 @@ impl Outbox {
         self.has_progressed.store(true, Relaxed);
     }
 
-    /// Runs `serve`, but fails as soon as [`Budget::shed`] chooses this connection for closing. The caller then drops
+    /// Runs `serve`, but fails as soon as [`Pool::shed`] chooses this connection for closing. The caller then drops
     /// the connection.
     pub async fn unless_shed<E: From<&'static str>>(
         &self,
@@ -309,18 +361,18 @@ impl Outbox {
         self.closed.notify_one();
     }
 
-    /// Whether the lane of a response of `bytes` has room for it. A lane's bound shrinks as the budget fills.
+    /// Whether the lane of a response of `bytes` has room for it. A lane's bound shrinks as the pool fills.
     fn has_room(&self, bytes: usize) -> bool {
         let held = self.lane(Kind::of(bytes)).held.load(SeqCst);
-        let bytes_max = self.budget.bytes_max();
-        let room = self.budget.room();
+        let bytes_max = self.pool.bytes_max();
+        let room = self.pool.room();
 
-        // Ranges and watches may hold the whole budget, and other responses must not wait for them. So an empty lane
+        // Ranges and watches may hold the whole pool, and other responses must not wait for them. So an empty lane
         // still accepts one response. A large response is accepted only while all large responses together hold less
-        // than a quarter of the budget.
+        // than a quarter of the pool.
         if room == 0 {
             let is_small = bytes <= UNSENT_SMALL_BYTES;
-            return held == 0 && (is_small || self.budget.large.load(SeqCst) < bytes_max / 4);
+            return held == 0 && (is_small || self.pool.large.load(SeqCst) < bytes_max / 4);
         }
 
         let leaves_half_free = room >= bytes_max / 2 + bytes;
@@ -336,15 +388,15 @@ impl Outbox {
     fn charge_lane(self: &Arc<Self>, kind: Kind, bytes: usize) -> Charge {
         self.lane(kind).held.fetch_add(bytes, SeqCst);
         if kind == Kind::Large {
-            self.budget.large.fetch_add(bytes, SeqCst);
+            self.pool.large.fetch_add(bytes, SeqCst);
         }
         self.hold(Some(kind), bytes, bytes)
     }
 
-    /// Counts `bytes` for this connection, and the `unshared` ones among them in the budget.
+    /// Counts `bytes` for this connection, and the `unshared` ones among them in the pool.
     fn hold(self: &Arc<Self>, kind: Option<Kind>, bytes: usize, unshared: usize) -> Charge {
         self.held.fetch_add(bytes, Relaxed);
-        Charge(Some(Held { outbox: self.clone(), kind, bytes, _used: self.budget.take(unshared) }))
+        Charge(Some(Held { outbox: self.clone(), kind, bytes, _used: self.pool.take(unshared) }))
     }
 }
 
@@ -362,6 +414,21 @@ impl PieceTurn {
     }
 }
 
+/// Counts a write until it is dropped.
+pub struct HeldWrite<'a> {
+    outbox: &'a Outbox,
+    bytes: usize,
+}
+
+impl Drop for HeldWrite<'_> {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            self.outbox.writes.fetch_sub(self.bytes, Relaxed);
+            self.outbox.pool.writes.fetch_sub(self.bytes, Relaxed);
+        }
+    }
+}
+
 /// Counts an open call of a connection until it is dropped.
 pub struct OpenCall(Arc<Outbox>);
 
@@ -372,12 +439,12 @@ impl Drop for OpenCall {
 }
 
 /// Counts a waiting response until it is dropped.
-struct Waiting(&'static Budget);
+struct Waiting(&'static Pool);
 
 impl Waiting {
-    fn begin(budget: &'static Budget) -> Self {
-        budget.waiting.fetch_add(1, SeqCst);
-        Self(budget)
+    fn begin(pool: &'static Pool) -> Self {
+        pool.waiting.fetch_add(1, SeqCst);
+        Self(pool)
     }
 }
 
@@ -406,7 +473,7 @@ impl Drop for Held {
             self.outbox.lane(kind).held.fetch_sub(self.bytes, SeqCst);
         }
         if self.kind == Some(Kind::Large) {
-            self.outbox.budget.large.fetch_sub(self.bytes, SeqCst);
+            self.outbox.pool.large.fetch_sub(self.bytes, SeqCst);
         }
 
         self.outbox.held.fetch_sub(self.bytes, Relaxed);
