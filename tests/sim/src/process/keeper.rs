@@ -90,8 +90,8 @@ impl Process {
     /// Whether the WAL since the checkpoint is at least twice the size that should trigger the next one.
     fn is_checkpoint_overdue(&self) -> bool {
         let newest = self.keeper.checkpoint_index();
-        let in_checkpoint = self.catalog.stored_checkpoint().map_or(0, |checkpoint| checkpoint.tally.bytes);
-        let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes().max(in_checkpoint) / 2);
+        // A checkpoint lists all frames, so a large database makes fewer of them.
+        let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes().max(self.store.bytes()) / 2);
         self.wal_stage.recorded_snapshot >= newest && self.wal.bytes_since(newest) >= 2 * trigger_bytes
     }
 
