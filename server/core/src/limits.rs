@@ -447,6 +447,9 @@ pub const LZ4_RATIO_MAX: usize = 255;
 /// Bytes of records in one snapshot chunk, before compression; the record that crosses the bound still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
+/// Blocks of a generation that a member fetches at once; the frame that crosses the bound still belongs to them.
+pub const COPY_PART_BLOCKS: u32 = 64;
+
 /// Bytes of WAL after which a checkpoint is due, unless `--snapshot-log-bytes` says otherwise.
 pub const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 

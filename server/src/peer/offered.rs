@@ -4,16 +4,18 @@
 //!
 //! | name | content |
 //! | --- | --- |
-//! | `INDEX-TERM.head` | the manifest, without its list of chunks |
+//! | `INDEX-TERM.head` | the checkpoint |
+//! | `GENERATION-FIRST-END.frames` | the frames in these blocks of one of its generations |
 //! | `INDEX-TERM-MAIN-SUB.next` | the description and the file of the chunk that goes on from that revision |
 //! | `INDEX-TERM.snap` | the whole manifest, for 0.4.0. Making it reads all records |
 //! | a chunk's name in that manifest | the chunk's file |
 
 use crate::storage::store::Database;
+use mechi_core::limits::COPY_PART_BLOCKS;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::{self, Manifest};
-use mechi_core::snapshot::stream;
 use mechi_core::store::checkpoint::Checkpoint;
+use mechi_core::store::copy::Part;
 use mechi_core::types::{MemberId, Revision};
 use mechi_proto::mechipeerpb::SnapshotOffer;
 use parking_lot::Mutex;
@@ -62,7 +64,10 @@ impl Offered {
         let snapshot = self.database.stream(&self.checkpoint);
 
         if name == head_name(&offer) {
-            return Ok(Some(stream::head(&self.checkpoint, self.author).encode()));
+            return Ok(Some(self.checkpoint.to_bytes()));
+        }
+        if let Some(part) = parse_frames_name(name) {
+            return self.checkpoint.read_part(&self.database.store, part);
         }
         if let Some(from) = parse_next_name(&offer, name) {
             return Ok(snapshot.chunk(from)?.map(|(chunk, file)| {
@@ -96,6 +101,21 @@ pub(super) fn head_name(offer: &SnapshotOffer) -> String {
 pub(super) fn next_name(offer: &SnapshotOffer, from: Revision) -> String {
     let Revision { main, sub } = from;
     format!("{:016x}-{:016x}-{main:016x}-{sub:08x}.next", offer.index, offer.term)
+}
+
+/// The name of a part of a generation.
+pub(super) fn frames_name(Part { generation, first, end }: Part) -> String {
+    format!("{generation:016x}-{first:08x}-{end:08x}.frames")
+}
+
+fn parse_frames_name(name: &str) -> Option<Part> {
+    let mut numbers = name.strip_suffix(".frames")?.split('-');
+    let generation = u64::from_str_radix(numbers.next()?, 16).ok()?;
+    let mut block = || u32::from_str_radix(numbers.next()?, 16).ok();
+    let (first, end) = (block()?, block()?);
+
+    // No frame of a part begins later, and the name must not choose how much is read into memory.
+    Some(Part { generation, first, end: end.min(first.saturating_add(COPY_PART_BLOCKS)) })
 }
 
 fn parse_next_name(offer: &SnapshotOffer, name: &str) -> Option<Revision> {

@@ -1,10 +1,13 @@
-//! Receives one snapshot: pulls its chunks, and writes their records straight into a new database.
+//! Receives one snapshot, and writes it straight into a new database.
 //!
-//! That database lies beside the member's own, and gets its checkpoint last, once its records have the snapshot's tally
-//! and were read back. So a crash never leaves an incomplete snapshot that looks complete. The next start checks the
+//! It copies the sender's generations if they suit this member. Otherwise it pulls chunks, which have only the live
+//! records, and which are all that 0.4.0 sends.
+//!
+//! That database lies beside the member's own, and gets its checkpoint last, once all was checked
+//! and read back. So a crash never leaves an incomplete snapshot that looks complete. The next start checks the
 //! whole state, and only then replaces the member's database.
 
-use super::offered::{Offer, head_name, next_name};
+use super::offered::{Offer, frames_name, head_name, next_name};
 use super::pull::{FetchError, Puller};
 use super::shared::Shared;
 use crate::failpoint::failpoint;
@@ -14,11 +17,15 @@ use crate::storage::space;
 use crate::storage::store::SledStore;
 use bytes::Bytes;
 use mechi_core::disk;
-use mechi_core::keeper::Policy;
+use mechi_core::keeper::{Budget, Policy};
+use mechi_core::limits::COPY_PART_BLOCKS;
 use mechi_core::outcome::Fatal;
 use mechi_core::recovery::restore::Filling;
 use mechi_core::snapshot::chunk::{self, Chunk, DESCRIPTION_BYTES};
 use mechi_core::snapshot::manifest::{self, Manifest};
+use mechi_core::snapshot::stream;
+use mechi_core::store::checkpoint::Checkpoint;
+use mechi_core::store::copy::Part;
 use mechi_core::types::Revision;
 use mechi_proto::mechipeerpb::SnapshotOffer;
 use std::sync::Arc;
@@ -27,48 +34,85 @@ use tokio::task::spawn_blocking;
 
 const MIB: u64 = 1 << 20;
 
-/// A chunk's description with its file.
-type Pulled = (Chunk, Bytes);
+/// What is pulled after the head of a snapshot.
+enum Plan {
+    Copy(Checkpoint),
+    Chunks(Manifest),
+}
+
+/// One of those pieces.
+enum Pulled {
+    Frames(Part, Vec<u8>),
+    Chunk(Chunk, Bytes),
+}
 
 /// Receives the offered snapshot, and makes it durable. Returns the number of received bytes. A failure leaves no file.
 pub(super) async fn run(shared: &Arc<Shared>, offer: &Offer) -> Result<u64, FetchError> {
     let snapshot = offer.snapshot;
     let mut puller = Puller::new(shared.clone(), offer.from, offer.clone());
-    let manifest = pull_manifest(&mut puller, &snapshot).await?;
-    let (listed, records) = (manifest.chunks.clone(), manifest.tally.records);
+    let plan = Arc::new(pull_head(&mut puller, offer, (shared.config.budget)()).await?);
 
-    // One chunk is pulled while the one before it is written. The writer ends when the channel closes, and is always
+    // One piece is pulled while the one before it is written. The writer ends when the channel closes, and is always
     // awaited, so that nothing writes to the folder once this has returned.
-    let (chunks_tx, chunks_rx) = mpsc::channel(1);
-    let writer = shared.clone();
-    let writing = spawn_blocking(move || write(&writer, &snapshot, manifest, chunks_rx));
-    let pulled = pull_chunks(&mut puller, &snapshot, (listed, records), chunks_tx).await;
+    let (pieces_tx, pieces_rx) = mpsc::channel(1);
+    let (writer, written_plan) = (shared.clone(), plan.clone());
+    let writing = spawn_blocking(move || write(&writer, &snapshot, &written_plan, pieces_rx));
+    let pulled = match &*plan {
+        Plan::Copy(checkpoint) => pull_frames(&mut puller, checkpoint, pieces_tx).await,
+        Plan::Chunks(manifest) => pull_chunks(&mut puller, &snapshot, manifest, pieces_tx).await,
+    };
     let written = writing.await.map_err(|_| FetchError::GivenUp("this member stops"))?;
 
     pulled.and(written).map(|()| puller.bytes)
 }
 
-/// Pulls the manifest, which lists no chunks if the snapshot is streamed, and checks that it is the offered one.
-async fn pull_manifest(puller: &mut Puller, snapshot: &SnapshotOffer) -> Result<Manifest, FetchError> {
-    let SnapshotOffer { index, term, streamed_bytes, .. } = *snapshot;
-    let name = if streamed_bytes.is_some() { head_name(snapshot) } else { manifest::name(index, term) };
-    let manifest = Manifest::decode(&puller.pull(&name, PEER_MANIFEST_BYTES_MAX).await?, &name)?;
+/// Pulls the checkpoint, or the manifest of 0.4.0, and checks that it is the offered one.
+async fn pull_head(puller: &mut Puller, offer: &Offer, budget: Budget) -> Result<Plan, FetchError> {
+    let SnapshotOffer { index, term, streamed_bytes } = offer.snapshot;
+    let name = if streamed_bytes.is_some() { head_name(&offer.snapshot) } else { manifest::name(index, term) };
+    let head = puller.pull(&name, PEER_MANIFEST_BYTES_MAX).await?;
 
-    if (manifest.index(), manifest.term()) != (index, term) {
-        let found = format!("index {} of term {}", manifest.index(), manifest.term());
-        return Err(FetchError::Failed(format!("the manifest that came is of {found}")));
+    let plan = if let Some(live_bytes) = streamed_bytes {
+        let checkpoint = Checkpoint::from_bytes(head);
+        let checkpoint = checkpoint.ok_or_else(|| FetchError::Failed("its checkpoint is damaged or newer".into()))?;
+        if Policy::default().prefers_copy(&budget, &checkpoint, live_bytes) {
+            Plan::Copy(checkpoint)
+        } else {
+            Plan::Chunks(stream::head(&checkpoint, offer.from.0))
+        }
+    } else {
+        Plan::Chunks(Manifest::decode(&head, &name)?)
+    };
+
+    let (Plan::Copy(Checkpoint { meta, .. }) | Plan::Chunks(Manifest { meta, .. })) = &plan;
+    if (meta.applied_index, meta.applied_term) != (index, term) {
+        let found = format!("index {} of term {}", meta.applied_index, meta.applied_term);
+        return Err(FetchError::Failed(format!("the snapshot that came is of {found}")));
     }
-    Ok(manifest)
+    Ok(plan)
 }
 
-/// Pulls chunks until they have this many `records`, or the writer has failed. It takes the `listed` ones, if any.
+/// Pulls all parts of the checkpoint's generations, unless the writer fails.
+async fn pull_frames(
+    puller: &mut Puller,
+    checkpoint: &Checkpoint,
+    pieces: mpsc::Sender<Pulled>,
+) -> Result<(), FetchError> {
+    for part in checkpoint.parts(COPY_PART_BLOCKS) {
+        let Ok(slot) = pieces.reserve().await else { break };
+        slot.send(Pulled::Frames(part, puller.pull(&frames_name(part), PEER_CHUNK_BYTES_MAX).await?));
+    }
+    Ok(())
+}
+
+/// Pulls chunks until they have the manifest's records, or the writer has failed. It takes the listed ones, if any.
 async fn pull_chunks(
     puller: &mut Puller,
     snapshot: &SnapshotOffer,
-    (listed, mut records): (Vec<Chunk>, u64),
+    manifest: &Manifest,
     chunks: mpsc::Sender<Pulled>,
 ) -> Result<(), FetchError> {
-    let mut listed = listed.into_iter();
+    let (mut listed, mut records) = (manifest.chunks.iter().copied(), manifest.tally.records);
     let mut from = Revision::default();
 
     while records > 0 {
@@ -85,23 +129,23 @@ async fn pull_chunks(
         // The writer refuses a chunk without records, or with other ones than it claims.
         records = records.saturating_sub(chunk.tally.records.max(1));
         from = chunk.end();
-        slot.send((chunk, file));
+        slot.send(Pulled::Chunk(chunk, file));
     }
     Ok(())
 }
 
-/// Fills the received database from `chunks`, and removes it again unless it is complete.
+/// Fills the received database from `pieces`, and removes it again unless it is complete.
 fn write(
     shared: &Shared,
     snapshot: &SnapshotOffer,
-    manifest: Manifest,
-    chunks: mpsc::Receiver<Pulled>,
+    plan: &Plan,
+    pieces: mpsc::Receiver<Pulled>,
 ) -> Result<(), FetchError> {
     let disk = &shared.config.disk;
     remove_received(disk);
 
     let store = SledStore::new(disk.clone(), RECEIVED_DIR);
-    let filled = fill(shared, &store, snapshot, manifest, chunks);
+    let filled = fill(shared, &store, snapshot, plan, pieces);
     // The store's files are sealed or are removed next, so a failed close does not matter.
     let _ = store.close();
 
@@ -115,29 +159,52 @@ fn fill(
     shared: &Shared,
     store: &SledStore,
     snapshot: &SnapshotOffer,
-    manifest: Manifest,
-    mut chunks: mpsc::Receiver<Pulled>,
+    plan: &Plan,
+    mut pieces: mpsc::Receiver<Pulled>,
 ) -> Result<(), FetchError> {
-    let config = &shared.config;
-    let snapshot_bytes = snapshot.streamed_bytes.unwrap_or_else(|| manifest.bytes());
-    let (budget, policy) = ((config.budget)(), Policy::default());
-    let file_bytes = policy.new_database_bytes(snapshot_bytes, &budget);
+    let (budget, policy) = ((shared.config.budget)(), Policy::default());
+    let file_bytes = match plan {
+        Plan::Copy(checkpoint) => policy.file_bytes(checkpoint.blocks()),
+        Plan::Chunks(manifest) => {
+            policy.new_database_bytes(snapshot.streamed_bytes.unwrap_or_else(|| manifest.bytes()), &budget)
+        }
+    };
     if let lacking @ 1.. = budget.lacks_for_snapshot(file_bytes) {
         let why = format!("the data is more than this disk holds; it must be {} MiB larger", lacking.div_ceil(MIB));
         return Err(FetchError::Full(why));
     }
     ensure_free(shared, file_bytes)?;
 
-    let mut filling = Filling::new(budget.sizes());
-    while let Some((chunk, file)) = chunks.blocking_recv() {
-        // Another program may have taken the space meanwhile, and sled does not survive a full disk.
-        ensure_free(shared, policy.new_database_bytes(file.len() as u64, &budget))?;
-        filling.add(store, &chunk::decode_with(&chunk, &file, &chunk.name(), mechi_bulk::give_way)?)?;
-    }
+    // Another program may take the space meanwhile, and sled does not survive a full disk.
+    let ensure_room = |piece: &[u8]| ensure_free(shared, policy.new_database_bytes(piece.len() as u64, &budget));
+    let begin_commit = || -> Result<_, FetchError> {
+        failpoint!("snap_recv_before_sync", |why| Err(FetchError::Failed(why)));
+        Ok(shared.config.metrics.snap_db_fsync_duration_seconds.start_timer())
+    };
 
-    failpoint!("snap_recv_before_sync", |why| Err(FetchError::Failed(why)));
-    let _timer = config.metrics.snap_db_fsync_duration_seconds.start_timer();
-    Ok(filling.commit(store, manifest.meta, Some(manifest.tally))?)
+    match plan {
+        Plan::Copy(checkpoint) => {
+            for expected in checkpoint.parts(COPY_PART_BLOCKS) {
+                let Some(Pulled::Frames(part, bytes)) = pieces.blocking_recv() else {
+                    return Err(FetchError::Failed("a part of a generation has not come".into()));
+                };
+                assert_eq!(part, expected, "the parts are pulled in order");
+                ensure_room(&bytes)?;
+                checkpoint.write_part(store, part, &bytes)?;
+            }
+            let _timer = begin_commit()?;
+            Ok(checkpoint.commit(store)?)
+        }
+        Plan::Chunks(manifest) => {
+            let mut filling = Filling::new(budget.sizes());
+            while let Some(Pulled::Chunk(chunk, file)) = pieces.blocking_recv() {
+                ensure_room(&file)?;
+                filling.add(store, &chunk::decode_with(&chunk, &file, &chunk.name(), mechi_bulk::give_way)?)?;
+            }
+            let _timer = begin_commit()?;
+            Ok(filling.commit(store, manifest.meta.clone(), Some(manifest.tally))?)
+        }
+    }
 }
 
 /// Deletes expendable files until `bytes` fit on the disk, or fails.

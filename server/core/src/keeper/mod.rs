@@ -17,10 +17,10 @@
 //! - A value is evicted only after its flush.
 //! - The WAL is trimmed only up to a checkpoint that is durable, and whose generations were read back.
 
+mod budget;
 mod host;
 mod pacing;
 mod policy;
-mod budget;
 mod usage;
 mod ballast;
 mod room;

@@ -3,6 +3,8 @@
 use super::Budget;
 use crate::limits;
 use crate::store::catalog::Blocks;
+use crate::store::checkpoint::Checkpoint;
+use crate::store::generation::Generation;
 use std::time::Duration;
 
 /// A generation's files are larger than its blocks by 1/n, for sled's headers and for the parity.
@@ -10,6 +12,9 @@ const FILE_OVERHEAD_FRACTION: u64 = 16;
 
 /// Records take up to 1/n more than their size in a generation, whose key frames repeat their keys.
 const FLUSH_OVERHEAD_FRACTION: u64 = 4;
+
+/// A copy of a peer's generations may carry dead records up to 1/n of the live ones.
+const COPIED_DEAD_FRACTION: u64 = 8;
 
 /// The keeper's thresholds; [`Policy::default`] returns the production values.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +69,7 @@ impl Default for Policy {
 
 impl Policy {
     /// The size of the files that hold these `blocks`.
-    pub(super) fn file_bytes(&self, blocks: Blocks) -> u64 {
+    pub fn file_bytes(&self, blocks: Blocks) -> u64 {
         let overhead_bytes =
             blocks.bytes / FILE_OVERHEAD_FRACTION + blocks.generations * self.generation_overhead_bytes;
         blocks.bytes.saturating_add(overhead_bytes)
@@ -73,6 +78,17 @@ impl Policy {
     /// The size of a new database whose blocks have `bytes`, within this `budget`.
     pub fn new_database_bytes(&self, bytes: u64, budget: &Budget) -> u64 {
         self.file_bytes(Blocks { bytes, generations: bytes.div_ceil(budget.sizes().generation_bytes) })
+    }
+
+    /// Whether to [copy](crate::store::copy) the generations of a peer's `checkpoint`, whose live records take
+    /// `live_bytes`. If they are too wasteful or too large, the member writes generations of its own.
+    pub fn prefers_copy(&self, budget: &Budget, checkpoint: &Checkpoint, live_bytes: u64) -> bool {
+        let blocks = checkpoint.blocks();
+        // A generation may grow to twice its full size.
+        let fits = |generation: &Generation| generation.stored_bytes() <= 2 * budget.generation_bytes();
+        blocks.bytes <= live_bytes + live_bytes / COPIED_DEAD_FRACTION
+            && checkpoint.generations.iter().all(fits)
+            && budget.lacks_for_snapshot(self.file_bytes(blocks)) == 0
     }
 
     /// The most that `record_bytes` take in the database, before it is known how well they compress.

@@ -100,15 +100,24 @@ impl Checkpoint {
             generation.seal(store)?;
         }
 
-        let Tally { records, bytes, sum } = self.tally;
-        let generations = self.generations.iter().map(Directory::from_generation).collect();
-        let raw = File { meta: Some(self.meta.clone()), tally: vec![records, bytes, sum], generations }.encode_to_vec();
+        let raw = self.raw();
         if raw.len() > STATE_BYTES_MAX {
             return Err(Fatal::Bug(format!("the state beside keys and values has {} bytes", raw.len())));
         }
 
         store.set_checkpoint(&frame::encode(Kind::Checkpoint, PLACE, &raw))?;
         Ok(raw.len() as u64)
+    }
+
+    /// The stored form.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        frame::encode(Kind::Checkpoint, PLACE, &self.raw())
+    }
+
+    fn raw(&self) -> Vec<u8> {
+        let Tally { records, bytes, sum } = self.tally;
+        let generations = self.generations.iter().map(Directory::from_generation).collect();
+        File { meta: Some(self.meta.clone()), tally: vec![records, bytes, sum], generations }.encode_to_vec()
     }
 
     /// Reads every live record, and compares them all with the tally.

@@ -127,6 +127,11 @@ impl Buffers {
         unpack(&self.stored, &mut self.unpacked)
     }
 
+    /// That frame as it is stored.
+    pub(super) fn stored(&self) -> &[u8] {
+        &self.stored
+    }
+
     /// The memory that the buffers take.
     pub fn bytes(&self) -> usize {
         self.stored.capacity() + self.unpacked.capacity()

@@ -229,15 +229,25 @@ impl Generation {
         frame: &Frame,
         buffers: &'a mut Buffers,
     ) -> Result<Option<&'a [u8]>, Fatal> {
-        if !buffers.load(store, kind, self.id, frame.blocks.clone())? {
-            store.note_damage(self.id);
-            // The store may heal this frame although it cannot heal all.
-            store.heal(self.id, self.blocks());
-            if !buffers.load(store, kind, self.id, frame.blocks.clone())? {
-                return Ok(None);
-            }
+        Ok(if self.load(store, kind, frame, buffers)? { buffers.raw() } else { None })
+    }
+
+    /// Reads a frame into `buffers`. Returns false if it is damaged, and the store cannot heal it.
+    pub(super) fn load(
+        &self,
+        store: &impl Store,
+        kind: Kind,
+        frame: &Frame,
+        buffers: &mut Buffers,
+    ) -> Result<bool, Fatal> {
+        if buffers.load(store, kind, self.id, frame.blocks.clone())? {
+            return Ok(true);
         }
-        Ok(buffers.raw())
+
+        store.note_damage(self.id);
+        // The store may heal this frame although it cannot heal all.
+        store.heal(self.id, self.blocks());
+        buffers.load(store, kind, self.id, frame.blocks.clone())
     }
 
     /// Reads all heads of a key frame with their frame numbers, also those of dead records; `None` if the frame is

@@ -22,6 +22,7 @@ pub(crate) mod frame;
 pub mod generation;
 mod writer;
 pub mod checkpoint;
+pub mod copy;
 pub mod catalog;
 pub mod reader;
 mod merge;

@@ -91,7 +91,8 @@ impl Process {
     fn is_checkpoint_overdue(&self) -> bool {
         let newest = self.keeper.checkpoint_index();
         // A checkpoint lists all frames, so a large database makes fewer of them.
-        let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes().max(self.store.bytes()) / 2);
+        let trigger_bytes =
+            self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes().max(self.store.bytes()) / 2);
         self.wal_stage.recorded_snapshot >= newest && self.wal.bytes_since(newest) >= 2 * trigger_bytes
     }
 
