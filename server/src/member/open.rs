@@ -332,7 +332,7 @@ impl Parts<'_> {
         );
 
         let progress = self.progress.clone();
-        let (space, budget_of) = (self.space.clone(), self.space.clone());
+        let [freeing, measuring, noting] = [(); 3].map(|()| self.space.clone());
         let peers_config = PeersConfig {
             cluster_id: self.settings.identity.cluster_id,
             own: MemberId(self.id()),
@@ -349,8 +349,9 @@ impl Parts<'_> {
             message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
             reserve_bytes: STORE_SPARE_BYTES,
-            free_spare: Arc::new(move || space.delete_evidence()),
-            budget: Arc::new(move || budget_of.budget()),
+            free_spare: Arc::new(move || freeing.delete_evidence()),
+            budget: Arc::new(move || measuring.budget()),
+            on_declined: Arc::new(move |file_bytes| noting.set_declined_snapshot(file_bytes)),
             metrics: surroundings.metrics.network.clone(),
         };
         drop(state);

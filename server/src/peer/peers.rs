@@ -77,6 +77,8 @@ pub struct PeersConfig {
     pub free_spare: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The budget that a fetched snapshot must fit into.
     pub budget: Arc<dyn Fn() -> Budget + Send + Sync>,
+    /// Is told the size of each snapshot that is declined for lack of room, and `None` for one that is not.
+    pub on_declined: Arc<dyn Fn(Option<u64>) + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,
 }

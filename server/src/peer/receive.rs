@@ -169,11 +169,14 @@ fn fill(
             policy.new_database_bytes(snapshot.streamed_bytes.unwrap_or_else(|| manifest.bytes()), &budget)
         }
     };
-    if let lacking @ 1.. = budget.lacks_for_snapshot(file_bytes) {
-        let why = format!("the data is more than this disk holds; it must be {} MiB larger", lacking.div_ceil(MIB));
-        return Err(FetchError::Full(why));
-    }
-    ensure_free(shared, file_bytes)?;
+    let has_room = if budget.holds_snapshot(file_bytes) {
+        ensure_free(shared, file_bytes)
+    } else {
+        let lacking_mib = budget.lacking_disk_bytes(file_bytes).div_ceil(MIB);
+        Err(FetchError::Full(format!("the data is more than this disk holds; it must be {lacking_mib} MiB larger")))
+    };
+    (shared.config.on_declined)(has_room.is_err().then_some(file_bytes));
+    has_room?;
 
     // Another program may take the space meanwhile, and sled does not survive a full disk.
     let ensure_room = |piece: &[u8]| ensure_free(shared, policy.new_database_bytes(piece.len() as u64, &budget));

@@ -5,6 +5,7 @@ use crate::api::current_member::CurrentMember;
 use crate::api::listener::Listeners;
 use crate::api::{grpc, http, join, repair};
 use crate::config::Config;
+use crate::limits::SPACE_TRIAL_PAUSE;
 use crate::member::handle::MemberHandle;
 use crate::takeover;
 use crate::telemetry::metrics::Metrics;
@@ -102,14 +103,27 @@ impl<'a> Frontend<'a> {
         std::future::pending().await
     }
 
-    /// Lets an operator save a snapshot of a starting member that finds no leader. It never returns, so the caller
-    /// drops it once the member is ready.
-    pub(super) async fn serve_snapshots_without_quorum(&mut self, handle: &MemberHandle) -> Infallible {
-        handle.leaderless().await;
-        if !handle.members().is_empty() {
-            tracing::warn!("until this member finds a quorum, it serves only `snapshot save`");
-            self.serve_clients(handle, Calls::OnlyBackups);
+    /// Answers clients of a starting member that may not become ready by itself. It never returns, so the caller drops
+    /// it once the member is ready.
+    ///
+    /// Without a leader, an operator can save a snapshot. A member that has no room to catch up says so.
+    pub(super) async fn serve_while_stuck(&mut self, handle: &MemberHandle, tls: &Sides) -> Infallible {
+        let lacks_room = async {
+            while !*handle.driver().stepped_out().borrow() || handle.status().want.is_none() {
+                tokio::time::sleep(SPACE_TRIAL_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            () = lacks_room => {}
+            () = handle.leaderless() => {
+                if handle.members().is_empty() {
+                    std::future::pending::<()>().await;
+                }
+                tracing::warn!("until this member finds a quorum, it serves only `snapshot save`");
+            }
         }
-        std::future::pending().await
+
+        self.serve_clients(handle, Calls::OnlyBackups);
+        self.follow_standing(handle, tls).await
     }
 }

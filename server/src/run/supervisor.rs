@@ -250,7 +250,7 @@ impl<'a> Supervisor<'a> {
     async fn wait_until_ready(&mut self, member: &Member) -> Result<Option<End>> {
         let settled = tokio::select! {
             settled = self.bootstrap.settle(&member.handle, self.config) => settled,
-            never = self.frontend.serve_snapshots_without_quorum(&member.handle) => match never {},
+            never = self.frontend.serve_while_stuck(&member.handle, &self.tls) => match never {},
             () = self.signals.stop_requested() => return Ok(Some(End::Signal)),
             Some(why) = self.reopen_requests.recv() => return Ok(Some(End::Reopen(why))),
         };

@@ -9,8 +9,9 @@ use super::disk::RealDisk;
 use super::layout::{MEMBER_DIR, WAL_DIR};
 use super::no_space::{Cause, Volume};
 use super::recovery::free_space;
+use crate::limits::PEER_FULL_DISK_PAUSE;
 use crate::telemetry::status::Want;
-use mechi_core::keeper::{Budget, FreeSpace, Lack, Shortage};
+use mechi_core::keeper::{Budget, FreeSpace, Lack, Shortage, bytes_to_grow};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -37,6 +38,8 @@ pub struct Space {
     want: Mutex<Option<Want>>,
     is_short: AtomicBool,
     stored_bytes: AtomicU64,
+    /// What a snapshot that was declined has lacked, and when.
+    declined: Mutex<Option<(Want, Instant)>>,
 
     /// Held while files are deleted or resized, which the keeper, the WAL and the fetch of a snapshot may all do.
     freeing: Mutex<()>,
@@ -56,6 +59,7 @@ impl Space {
             want: Mutex::default(),
             is_short: AtomicBool::new(false),
             stored_bytes: AtomicU64::new(0),
+            declined: Mutex::default(),
             freeing: Mutex::default(),
             failure_logged: Mutex::default(),
         };
@@ -110,9 +114,24 @@ impl Space {
         self.is_short.load(Relaxed)
     }
 
-    /// Why it does.
+    /// Why it does, or why it cannot catch up. The snapshot counts first, since it replaces the member's own data.
     pub fn want(&self) -> Option<Want> {
-        self.want.lock().clone()
+        // The leader repeats its offer, and the member tries again after a pause, for as long as it needs a snapshot.
+        let declined = self.declined.lock().clone().filter(|(_, at)| at.elapsed() < 2 * PEER_FULL_DISK_PAUSE);
+        declined.map(|(want, _)| want).or_else(|| self.want.lock().clone())
+    }
+
+    /// Records that a snapshot of `file_bytes` was declined for lack of room, or that one was not.
+    pub fn set_declined_snapshot(&self, file_bytes: Option<u64>) {
+        let budget = self.budget();
+        let shortage = file_bytes.map(|file_bytes| {
+            if !budget.holds_snapshot(file_bytes) {
+                return Shortage { lack: Lack::Capacity, bytes: budget.lacking_disk_bytes(file_bytes) };
+            }
+            let needed_bytes = file_bytes + bytes_to_grow(&budget, file_bytes);
+            Shortage { lack: Lack::Space, bytes: needed_bytes.saturating_sub(self.measure().data.unwrap_or(0)) }
+        });
+        *self.declined.lock() = shortage.map(|shortage| (self.explain(shortage), Instant::now()));
     }
 
     /// Records the keeper's decision to refuse growth, or to allow it again. Logs it unless only the amount has

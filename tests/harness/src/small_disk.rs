@@ -48,16 +48,21 @@ impl SmallDisk {
     /// Leaves no inode free, as another program's many small files would.
     pub fn use_up_inodes(&self) {
         let reported = rustix::fs::statvfs(self.path()).expect("the disk is mounted");
-        self.limit_inodes(reported.f_files - reported.f_ffree + 1);
+        self.remount(&format!("nr_inodes={}", reported.f_files - reported.f_ffree + 1));
     }
 
     /// Undoes [`SmallDisk::use_up_inodes`].
     pub fn free_inodes(&self) {
-        self.limit_inodes(100_000);
+        self.remount("nr_inodes=100000");
     }
 
-    fn limit_inodes(&self, count: u64) {
-        self.run(&format!("mount -t tmpfs -o remount,nr_inodes={count} none '{}'", self.mount.display()));
+    /// Changes the size of the disk.
+    pub fn resize(&self, bytes: u64) {
+        self.remount(&format!("size={bytes}"));
+    }
+
+    fn remount(&self, option: &str) {
+        self.run(&format!("mount -t tmpfs -o remount,{option} none '{}'", self.mount.display()));
     }
 
     fn run(&self, script: &str) {

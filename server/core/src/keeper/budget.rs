@@ -37,6 +37,9 @@ const DISK_STEPS: u64 = 128;
 /// The fewest units that any disk has, also the WAL's own.
 const DISK_UNITS_MIN: u64 = 48;
 
+/// A disk that is enlarged as advised has room for 1/n more than the data.
+const ROOM_FRACTION: u64 = 16;
+
 /// The sizes that follow from a member's disks and quota, in bytes. The default sets no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
@@ -117,13 +120,18 @@ impl Budget {
         self.capacity.saturating_add(self.tolerance_bytes())
     }
 
-    /// By how much the disk is too small for a peer's snapshot whose database takes `file_bytes`; 0 if it is not.
+    /// Whether the member may take a peer's snapshot whose database takes `file_bytes`.
     ///
     /// A larger database would leave no room for the snapshot that replaces it once the data has shrunk. The limit lies
     /// below the size at which a follower is outgrown, or it could install one snapshot after another.
-    pub fn lacks_for_snapshot(&self, file_bytes: u64) -> u64 {
-        let excess_bytes = file_bytes.saturating_sub(self.capacity.saturating_add(self.tolerance_bytes() / 2));
-        disk_bytes_for(excess_bytes)
+    pub fn holds_snapshot(&self, file_bytes: u64) -> bool {
+        file_bytes <= self.capacity.saturating_add(self.tolerance_bytes() / 2)
+    }
+
+    /// By how much the disk must grow until a member with `stored_bytes` accepts growth again.
+    pub fn lacking_disk_bytes(&self, stored_bytes: u64) -> u64 {
+        let with_room = stored_bytes + stored_bytes / ROOM_FRACTION + self.step;
+        disk_bytes_for(with_room).saturating_sub(disk_bytes_for(self.capacity))
     }
 
     fn tolerance_bytes(&self) -> u64 {
@@ -131,9 +139,14 @@ impl Budget {
     }
 }
 
-/// The bytes of disk that raise the capacity by `stored_bytes`.
-pub(super) fn disk_bytes_for(stored_bytes: u64) -> u64 {
-    stored_bytes.saturating_mul(16).div_ceil(DISK_DATA_SIXTEENTHS)
+/// The smallest disk with this `capacity`.
+fn disk_bytes_for(capacity: u64) -> u64 {
+    let (mut low, mut high) = (0, capacity.saturating_mul(8));
+    while low < high {
+        let middle = low.midpoint(high);
+        if Budget::new(Some(middle), None, None).capacity < capacity { low = middle + 1 } else { high = middle }
+    }
+    high
 }
 
 #[cfg(test)]
@@ -159,6 +172,10 @@ mod tests {
             prop_assert!(budget.total_bytes() <= 3 * budget.quota + 640 * MIB);
             let by_default = Budget { quota: budget.capacity, ..budget };
             prop_assert!(budget.outgrown_bytes() <= by_default.database_bytes());
+
+            let stored_bytes = 2 * budget.capacity;
+            let enlarged = Budget::new(Some(disk + budget.lacking_disk_bytes(stored_bytes)), wal_disk, quota);
+            prop_assert!(wal_disk.is_some() || enlarged.capacity >= stored_bytes + enlarged.step / 4);
         }
     }
 

@@ -88,7 +88,7 @@ impl Policy {
         let fits = |generation: &Generation| generation.stored_bytes() <= 2 * budget.generation_bytes();
         blocks.bytes <= live_bytes + live_bytes / COPIED_DEAD_FRACTION
             && checkpoint.generations.iter().all(fits)
-            && budget.lacks_for_snapshot(self.file_bytes(blocks)) == 0
+            && budget.holds_snapshot(self.file_bytes(blocks))
     }
 
     /// The most that `record_bytes` take in the database, before it is known how well they compress.

@@ -8,7 +8,6 @@
 //!   It then refuses *growth*: the commands that add data.
 
 use super::ballast::ballast_bytes;
-use super::budget::disk_bytes_for;
 use super::usage::Usage;
 use super::{Budget, Event, Host, Keeper, Policy};
 use crate::disk::Disk;
@@ -172,8 +171,8 @@ impl<D: Disk> Keeper<D> {
         let missing = u64::try_from(missing).unwrap_or(0);
         let bytes = match nearest.lack {
             Lack::Space => missing * ENTRY_COPIES + usage.missing_for_ballast,
-            Lack::WalSpace => missing,
-            Lack::Capacity | Lack::RoomForReaders => disk_bytes_for(missing),
+            Lack::Capacity if is_short => usage.budget.lacking_disk_bytes(usage.stored_bytes),
+            Lack::WalSpace | Lack::Capacity | Lack::RoomForReaders => missing,
         };
 
         let shortage = is_short.then_some(Shortage { lack: nearest.lack, bytes });

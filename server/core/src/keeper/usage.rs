@@ -123,7 +123,7 @@ impl<D: Disk> Keeper<D> {
 
         // The catalog learns only from the sweep which records are compacted. Until then, assume that they are stored
         // as compactly as the others.
-        let unswept_bytes = file_bytes(blocks.live) + flush_bytes;
+        let unswept_bytes = file_bytes(blocks.live) + usage.unflushed_bytes;
         let all_records = (usage.live_bytes + usage.unreclaimed_bytes).max(1);
         usage.stored_bytes =
             (u128::from(unswept_bytes) * u128::from(usage.live_bytes) / u128::from(all_records)) as u64;

@@ -292,6 +292,7 @@ impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
             },
             // Without this snapshot the member cannot start, so it takes any that fits.
             budget: Arc::new(Default::default),
+            on_declined: Arc::new(|_| {}),
             metrics: self.metrics.network.clone(),
         })
     }

@@ -164,6 +164,7 @@ impl Place {
             snapshot_silence: DEADLINE,
             reserve_bytes: 0,
             free_spare: Arc::new(|| false),
+            on_declined: Arc::new(|_| {}),
             budget: Arc::new(Default::default),
             metrics: Network::new(&prometheus::Registry::new()),
         }

@@ -114,7 +114,7 @@ impl Fetch {
         let file_bytes =
             if is_copied { policy.file_bytes(listed.blocks()) } else { policy.new_database_bytes(live_bytes, &budget) };
         let needed_bytes = file_bytes + STORE_SPARE_BYTES + options.first_segment_reserve();
-        if budget.lacks_for_snapshot(file_bytes) > 0 || space.free_bytes(disk).is_some_and(|free| free < needed_bytes) {
+        if !budget.holds_snapshot(file_bytes) || space.free_bytes(disk).is_some_and(|free| free < needed_bytes) {
             return Progress::Failed;
         }
 

@@ -10,6 +10,7 @@ use mechi_harness::rng::Rng;
 use mechi_harness::size;
 use mechi_harness::small_disk::SmallDisk;
 use mechi_harness::wait::until;
+use mechi_harness::wire::metric;
 use mechi_proto::etcdserverpb as pb;
 use std::time::Instant;
 use tonic::Code;
@@ -233,6 +234,27 @@ async fn a_cluster_on_small_disks_takes_puts_again_after_a_delete_and_a_compacti
     for seed in size::seeds(2, 6) {
         run(seed, &[100, 128, 200], 1).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_starts_behind_on_too_small_a_disk_says_how_much_it_lacks_and_returns_with_that() {
+    let site = Site::start([250, 250, 100]);
+    site.cluster.kill(2).expect("it ends");
+    let mut client = site.at_leader().await;
+    for n in 0..40 {
+        until("a put", async || client.put(format!("key/{n}"), Rng::new(n).bytes(1 << 20)).await).await;
+    }
+
+    site.cluster.spawn_only(2).expect("it starts");
+    let small = &site.cluster.members[2];
+    small.log_with("this member has stepped out");
+    let lacking = metric(&small.endpoint(), r#"mechi_disk_lacking_bytes{cause="capacity"}"#).expect("it is exported");
+    assert!((30e6..90e6).contains(&lacking), "{lacking}");
+
+    site.disks[2].0.resize((100 << 20) + lacking as u64);
+    until("it takes puts", async || site.put(2).await).await;
+    site.cluster.wait_until_equal().await.expect("the members agree");
+    assert_eq!(metric(&small.endpoint(), "mechi_disk_full"), Some(0.0));
 }
 
 mod long {

@@ -54,7 +54,7 @@ pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
 
 fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
     let machine = [survey.name_at(visit)];
-    let effect = if visit.is_stepped_out() { "has stepped out" } else { "refuses puts with NOSPACE" };
+    let effect = if visit.is_stepped_out() { "has stepped out" } else { "refuses puts" };
     let lacking = visit.samples("mechi_disk_lacking_bytes").find(|sample| sample.value > 0.0);
     let cause = lacking.map(|sample| sample.label("cause"));
     let amount = lacking.map(|sample| format!(", and it lacks {} of disk", bytes(sample.value as u64)));
@@ -64,7 +64,9 @@ fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
         let text = format!("{trouble}, so that member {effect}. Its data has {data}{}", amount.unwrap_or_default());
         Finding::critical(Cause::DiskFull, text)
     };
-    let (shrink, du) = ("Or see what can be deleted and compacted", format!("{ctl} du"));
+    let shrink = |finding: Finding| finding.suggest("Or see what can be deleted and compacted", format!("{ctl} du"));
+    // A member that is behind has no space for the entries before a delete.
+    let shrink_unless_behind = |finding| if visit.is_stepped_out() { finding } else { shrink(finding) };
 
     let finding = match cause {
         Some("inodes") => finding(format!("the disk of {name} has no free inodes"), None).suggest_on(
@@ -72,17 +74,21 @@ fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
             "Remove other programs' files. Keep the data directory",
             "df -i",
         ),
-        Some("file-system-quota") => finding(format!("the file system's quota for {name} is used up"), amount)
-            .advise("Raise the quota of the member's user or project")
-            .suggest(shrink, du),
-        Some("capacity") => finding(format!("the data has reached the most that the disk of {name} holds"), amount)
-            .advise("Enlarge the disk. The member needs its free space, so removing other files does not help")
-            .suggest(shrink, du),
+        Some("file-system-quota") => shrink_unless_behind(
+            finding(format!("the file system's quota for {name} is used up"), amount)
+                .advise("Raise the quota of the member's user or project"),
+        ),
+        Some("capacity") => shrink(
+            finding(format!("the data has reached the most that the disk of {name} holds"), amount)
+                .advise("Enlarge the disk. The member needs its free space, so removing other files does not help"),
+        ),
         Some("readers") => finding(format!("unfinished reads or backups keep too much compacted data on {name}"), None)
             .advise("Let that member's long lists and snapshots finish, or end them"),
-        _ => finding(format!("the disk of {name} is full"), amount)
-            .suggest_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory", "df -h")
-            .suggest(shrink, du),
+        _ => shrink_unless_behind(finding(format!("the disk of {name} is full"), amount).suggest_on(
+            &machine,
+            "Remove other programs' files, or enlarge the disk. Keep the data directory",
+            "df -h",
+        )),
     };
     finding.advise("The member accepts puts again as soon as there is room. There is no alarm to disarm")
 }
@@ -96,7 +102,10 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
         answering.iter().any(|visit| visit.alarmed("NOSPACE").into_iter().any(|id| is_replicated(visit, id)));
 
     let ratio = |visit: &Visit| visit.quota_bytes().map_or(0.0, |quota| visit.used_bytes() as f64 / quota as f64);
-    let fullest = answering.iter().copied().max_by(|one, other| ratio(one).total_cmp(&ratio(other)))?;
+    // A member whose disk is full has a finding of its own, and no flag gives it more room.
+    let has_disk = |visit: &&Visit| has_alarm || !is_disk_full(survey, visit);
+    let fullest =
+        answering.iter().copied().filter(has_disk).max_by(|one, other| ratio(one).total_cmp(&ratio(other)))?;
     let is_nearly_full = ratio(fullest) >= NEARLY_FULL_RATIO;
 
     let mut usage = format!("{} uses {}", survey.name_at(fullest), bytes(fullest.used_bytes()));
@@ -203,8 +212,8 @@ fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
     }
     finding
         .advise(format!(
-            "Delete keys that are not needed, with `del --prefix`. Or restart the members one at a time with \
-             --quota-backend-bytes={}, if their disks have three times as much",
+            "Delete keys that are not needed, with `del --prefix`. Or enlarge the disks. Members that have a quota of \
+             their own need a disk of three times that: restart them one at a time with --quota-backend-bytes={}",
             visit.used_bytes().saturating_mul(2)
         ))
         .suggest("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
