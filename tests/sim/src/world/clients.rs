@@ -55,7 +55,7 @@ impl World {
         self.operations.push(Operation { client, member, request, invoked_at, returned_at: None, outcome: None });
 
         self.schedule_after_latency(Event::Request { op });
-        let timeout = if client == PROBE_CLIENT { self.client_timeout() } else { self.client_timeout() };
+        let timeout = self.client_timeout();
         self.schedule(timeout, Event::Timeout { op });
         op
     }
