@@ -21,13 +21,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "log_sums_skipped",
         "the log is read without checking its sums",
-        &[Simulator(49, "R2")],
+        &[Simulator(18, "R2")],
         &[instead("wal/segment.rs", "chain(header.previous, payload) == header.chain", "true")],
     ),
     mutant(
         "cut_at_first_bad_crc",
         "the log is cut at the first damage, wherever that is",
-        &[Simulator(6, "D2"), Damage("acknowledged up to")],
+        &[Simulator(9, "D2"), Damage("acknowledged up to")],
         &[
             instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "true"),
             // These bugs take everything that is read for durable.
@@ -77,7 +77,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
-        &[Simulator(22, "D1"), Images("second open: corrupt WAL")],
+        &[Simulator(5, "D1"), Images("second open: corrupt WAL")],
         &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES;", "return plan;")],
     ),
     mutant(
@@ -183,7 +183,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
-        &[Simulator(5, "raft takes a change that was checked before")],
+        &[Simulator(0, "raft takes a change that was checked before")],
         &[instead("raft/conf_changes.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
@@ -230,7 +230,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
-        &[Simulator(386, "K3")],
+        &[Simulator(708, "K3")],
         &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
@@ -308,7 +308,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "tombstone_dropped_at_compact_revision",
         "a deletion at the compact revision is forgotten",
-        &[Simulator(14, "W5")],
+        &[Simulator(19, "W5")],
         &[
             instead("mvcc/key_index.rs", "self.main < compact_revision", "self.main <= compact_revision"),
             always(
@@ -359,7 +359,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
-        &[Simulator(22, "K1")],
+        &[Simulator(39, "K1")],
         &[instead(
             "quota/growth.rs",
             "!fits(used.keys, added_keys, rule.keys)",
@@ -381,7 +381,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "future_watch_from_now",
         "a watch from a revision to come is told what comes before",
-        &[Simulator(2, "W10")],
+        &[Simulator(0, "W10")],
         &[instead(
             "watch/hub.rs",
             "if start == 0 { current + 1 } else { start }",
@@ -398,7 +398,7 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "appends_never_wait",
         "writes go on at full speed however far the keeper lags",
-        &[Simulator(37, "D6")],
+        &[Simulator(22, "D6")],
         &[instead("raft/disk_room.rs", "room.writable.saturating_sub(unmeasured_bytes)", "u64::MAX")],
     ),
     mutant(
@@ -431,7 +431,11 @@ pub const TABLE: &[Mutant] = &[
         "never_short",
         "a member takes growth however full its disk is",
         &[Simulator(4, "D7")],
-        &[instead("keeper/room.rs", "is_short.then_some(Shortage { lack: nearest.lack, bytes })", "None")],
+        &[instead(
+            "keeper/room.rs",
+            "self.distances(usage)",
+            "[Distance { lack: Lack::Space, bytes: 1 << 60, tolerance: 0 }; 4]",
+        )],
     ),
     mutant(
         "ballast_kept",
@@ -442,13 +446,13 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(74, "V10")],
+        &[Simulator(4, "V10")],
         &[instead("raft/disk_room.rs", "conf.has_quorum(|voter| self.has_room(voter))", "true")],
     ),
     mutant(
         "short_follower_left_behind",
         "a follower that has run out of room never gets past the puts before a delete",
-        &[Simulator(49, "V10")],
+        &[Simulator(114, "V10")],
         &[instead("raft/disk_room.rs", "self.offer_snapshots();", "")],
     ),
     // The guards against an operator's slips. These patches name files from the top of the repository.

@@ -302,14 +302,15 @@ impl Options {
     }
 }
 
-/// Every fifth run has small disks. In a third of these runs, all disks have the same size.
+/// Every fifth run has small disks. In a third of these runs, all disks have the same size. A disk of 61 units holds just
+/// so much that a member with 48 is outgrown, and lacks only a few entries.
 fn draw_disk_units(seed: u64, members: u64) -> Vec<u64> {
     if seed % 5 != 4 {
         return Vec::new();
     }
 
     let mut rng = Rng::new(seed ^ 0x6469_736b_5f73_697a);
-    let units: &[u64] = if rng.chance(33) { &[48] } else { &[48, 56, 128] };
+    let units: &[u64] = if rng.chance(33) { &[48] } else { &[48, 61, 128] };
     (0..members).map(|_| *rng.pick(units)).collect()
 }
 

@@ -2,8 +2,8 @@
 //!
 //! The cluster must refuse new data before its disks are completely full, still serve reads, and accept a delete and a
 //! compaction. Every member must then accept puts again, without further intervention. This must work even if another
-//! program has taken the remaining space on all disks, or if a member was killed. Only a member that is behind on such
-//! a disk waits until the other program's files are removed.
+//! program has taken the remaining space on all disks, or if a member was killed. But a member that had puts left to
+//! store on such a disk may wait until the other program's files are removed.
 //!
 //! A put that has timed out may still be applied after the delete, and fill the disks again. Only then must the
 //! operator delete a second time.
@@ -39,8 +39,10 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
         (first_put..world.next_op()).any(|op| world.operation(op).outcome == Some(Outcome::Unknown));
 
     let last_index = world.processes().map(|(_, process)| process.last_index()).max();
-    let is_behind = |member: &u64| world.nodes[member].process.as_ref().map(Process::last_index) < last_index;
-    let behind: Vec<u64> = world.member_ids().filter(is_behind).collect();
+    let is_at_rest =
+        |process: &Process| Some(process.state.applied_index) == last_index && process.keeper_backlog().is_none();
+    let is_busy = |member: &u64| !world.nodes[member].process.as_ref().is_some_and(is_at_rest);
+    let busy: Vec<u64> = world.member_ids().filter(is_busy).collect();
     if rng.chance(60) {
         for node in world.nodes.values() {
             node.machine.fill_disk(0);
@@ -53,7 +55,7 @@ pub(super) fn check_recovery(world: &mut World) -> Checked {
     }
 
     delete_and_compact(world)?;
-    remove_foreign_files(world, behind);
+    remove_foreign_files(world, busy);
     if let Err(violation) = put_through_each_member(world) {
         if !has_late_put(world)? {
             return Err(violation);

@@ -92,7 +92,7 @@ pub static SCRIPTS: &[Script] = &[
     script("quota rules", 1..=5, service::limit_prefix, &["quotas.md", "quotas.md#kubernetes"]),
     script("NOSPACE", 1..=5, service::exceed_quota, &["space.md#nospace"]),
     Script {
-        announced: &["the sled database has failed"],
+        announced: &["a write has failed for lack of space"],
         ..script(FULL_DISK, 3..=5, service::fill_disk, &["space.md#full-disk", "restart.md"])
     },
     script("renew", 1..=5, service::renew, &["certificates.md#renew"]),

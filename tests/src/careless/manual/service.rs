@@ -117,8 +117,11 @@ pub(super) fn fill_disk(operator: &mut Operator) -> Result<()> {
     let filler = operator.site.fill_disk(n, "filler", 0)?;
     operator.site.stop(n)?;
     operator.site.start(n)?;
-    // It steps out a moment later, so a client may never find it serving.
-    let has_started = || operator.site.machines[n].server.log().contains("ready to serve client requests");
+    // It steps out, and if it has missed a put, it does so before it has served a client.
+    let has_started = || {
+        let log = operator.site.machines[n].server.log();
+        log.contains("ready to serve client requests") || log.contains("this member has stepped out")
+    };
     wait::blocking_within(MUST_MAX, has_started).context("a member does not start on a full disk")?;
     operator.judge.check_quorum(&operator.site)?;
 
