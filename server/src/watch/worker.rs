@@ -283,7 +283,7 @@ impl Worker {
     /// Makes a message that counts against its stream and its connection until it is dropped.
     ///
     /// Small events are copied for each stream, but large events are shared between streams, and must count only once
-    /// against the budget of unsent bytes. `shared_pieces` contains the large events that were already counted in this
+    /// against the pool. `shared_pieces` contains the large events that were already counted in this
     /// round, by memory address.
     fn charge(
         &self,

@@ -40,7 +40,7 @@ struct Shared<I> {
     /// Bytes for the client that the socket has not taken yet.
     unsent: BytesMut,
     /// Whether the socket was full at the last flush. `h2` must then wait, because `unsent` is not counted in the
-    /// response budget, and must not keep growing.
+    /// pool, and must not keep growing.
     is_blocked: bool,
     last_received: Instant,
     /// The connection's task. A readable socket wakes it directly, and not through the waker that `h2` passes.

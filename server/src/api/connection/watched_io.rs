@@ -1,4 +1,4 @@
-//! Lets the budget of unsent responses see a connection's socket.
+//! Lets the pool see a connection's socket.
 //!
 //! The budget counts the bytes that wait in the kernel's send queue, and reads that queue through the socket's file
 //! descriptor. So it must learn when the socket was written to, and when the descriptor becomes invalid.

@@ -314,7 +314,7 @@ impl UnaryCall {
         summary.bytes
     }
 
-    /// Records the call, and sends its response. If that is slow to encode or must wait for room in the budget, a new
+    /// Records the call, and sends its response. If that is slow to encode or must wait for room in the pool, a new
     /// task sends it.
     fn finish<Resp: Message + 'static>(self, result: Result<Resp, Failure>) {
         let bytes = self.record(&result, ResponseSummary::of_message) as usize;
@@ -373,7 +373,7 @@ impl UnaryCall {
                 return self.responder.send_message(body.rest.into(), charge.unwrap_or_default());
             }
             (Ok(body), Some(charge)) => response::charged(body.into_pieces(), charge).into(),
-            // The budget had no room, so read only as much at a time as the client's flow-control window accepts.
+            // The pool had no room, so read only as much at a time as the client's flow-control window accepts.
             (Ok(body), None) => windowed_range::message(body, self.origin.outbox.clone()),
         };
         tokio::spawn(self.responder.send_stream(outflow, None));

@@ -24,7 +24,7 @@ pub struct Origin {
     pub address: Option<SocketAddr>,
     /// The name of the connection in the traffic statistics.
     pub traffic_address: Arc<Address>,
-    /// The connection's share of the budget of unsent responses.
+    /// The connection's share of the pool.
     pub outbox: Arc<Outbox>,
     remote: Remote,
     /// The most recent credentials that included a token. They are cached, so that a repeated token is hashed only

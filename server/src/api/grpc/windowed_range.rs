@@ -1,4 +1,4 @@
-//! Sends a range, or a txn that only reads, for which the budget of unsent responses has no room.
+//! Sends a range, or a txn that only reads, for which the pool has no room.
 //!
 //! Such a range must not wait for room, because that could deadlock: the room may be held by other streams of the same
 //! client, which will read them only after this range. Instead, the range is read step by step at its pinned revision,
@@ -6,7 +6,7 @@
 //! is held in memory.
 //!
 //! A key-value that is larger than the window is sent in slices, and is read from the store again for each slice. As
-//! soon as the budget has room for the remainder, the remainder is sent at once.
+//! soon as the pool has room for the remainder, the remainder is sent at once.
 
 use crate::admission::pool::Outbox;
 use crate::api::grpc::range_body::{self, Body};
@@ -106,7 +106,7 @@ impl Sender {
         } else if let Some(charge) = self.outbox.try_charge_list(unsent) {
             charge.attach(copy_range(&parts, self.chunk_offset, unsent)).collect()
         } else {
-            // Neither the window nor the budget has room, so only one slice is sent, and the chunk is read again later.
+            // Neither the window nor the pool has room, so only one slice is sent, and the chunk is read again later.
             assert_eq!(chunk.kvs.len(), 1, "a chunk of several key-values fits its target");
             let slice = copy_range(&parts, self.chunk_offset, window);
             self.chunk_offset += window;

@@ -302,8 +302,8 @@ impl Options {
     }
 }
 
-/// Every fifth run has small disks. In a third of these runs, all disks have the same size. A disk of 61 units holds just
-/// so much that a member with 48 is outgrown, and lacks only a few entries.
+/// Every fifth run has small disks. In a third of these runs, all disks have the same size. A disk of 61 units holds
+/// just so much that a member with 48 is outgrown, and lacks only a few entries.
 fn draw_disk_units(seed: u64, members: u64) -> Vec<u64> {
     if seed % 5 != 4 {
         return Vec::new();

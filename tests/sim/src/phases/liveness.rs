@@ -145,7 +145,7 @@ fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>, retri
     }
 
     // A change of leader excuses a refusal or an unknown outcome. It can happen even without faults, because a
-    // throttled leader transfers its leadership.
+    // leader that waits for its keeper transfers its leadership.
     let change = world.operation(op);
     let is_interrupted = has_new_leader && (is_refused || change.outcome == Some(Outcome::Unknown));
     if !change.is_ok() && !is_interrupted {

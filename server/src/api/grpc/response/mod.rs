@@ -38,7 +38,7 @@ pub struct Responder {
 pub struct Prepared<T> {
     /// The response.
     pub response: T,
-    /// The memory reserved for the response in the response budget; `None` if there was no room.
+    /// The memory reserved for the response in the pool; `None` if there was no room.
     pub charge: Option<Charge>,
 }
 

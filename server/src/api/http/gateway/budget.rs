@@ -1,6 +1,6 @@
 //! Bounds the memory of the responses that the JSON gateway buffers completely: those of streams and WebSockets.
 //!
-//! Such a response is *charged* to the budget of unsent responses until the HTTP client has taken it.
+//! Such a response is *charged* to the pool until the HTTP client has taken it.
 
 use super::paths::Rpc;
 use crate::admission::pool::{Charge, Outbox};

@@ -47,7 +47,7 @@ pub(super) type JsonRequests = BoxStream<'static, Result<Bytes, Status>>;
 /// What the gRPC service sends back. An error is the last item.
 type Responses = BoxStream<'static, Result<Received, Status>>;
 
-/// A response message or a part of one, with its *charge*: the memory that is reserved for it in the response budget.
+/// A response message or a part of one, with its *charge*: the memory that is reserved for it in the pool.
 struct Received {
     bytes: Bytes,
     charge: Charge,
@@ -68,7 +68,7 @@ pub(super) struct Call {
     pub(super) rpc: Rpc,
     pub(super) remote: Remote,
     pub(super) metadata: HeaderMap,
-    /// The account of the HTTP client's connection in the response budget.
+    /// The account of the HTTP client's connection in the pool.
     pub(super) outbox: Arc<Outbox>,
 }
 
@@ -195,7 +195,7 @@ async fn connect(pipe: DuplexStream) -> Result<Channel, Status> {
     let mut pipe = Some(TokioIo::new(pipe));
     let connector = tower::service_fn(move |_| ready(pipe.take().ok_or(io::Error::from(io::ErrorKind::NotConnected))));
 
-    // With the default flow-control window, megabytes would be buffered outside the response budget if the HTTP client
+    // With the default flow-control window, megabytes would be buffered outside the pool if the HTTP client
     // does not read.
     let endpoint = Endpoint::from_static("http://gateway").initial_stream_window_size(SEND_BUFFER_BYTES as u32);
     endpoint.connect_with_connector(connector).await.map_err(unavailable)

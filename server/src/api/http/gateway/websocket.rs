@@ -30,7 +30,7 @@ pub(super) async fn run(call: Call, socket: WebSocket, backlog: Backlog) {
 
     let write = async {
         while let Some(response) = responses.next().await {
-            // Holding `_charge` keeps the response counted in the response budget until the message has been sent.
+            // Holding `_charge` keeps the response counted in the pool until the message has been sent.
             let Charged { text, charge: _charge } = Charged::format(response, to_text);
             if outgoing.send(Message::text(text)).await.is_err() {
                 break;
