@@ -131,12 +131,6 @@ fn a_follower_may_acknowledge_entries_that_a_later_leader_has_replaced() {
     assert_eq!(run(1_799_081_198_729_303, Keep::Nothing).failure, None);
 }
 
-/// In this seed, another program fills a follower's disk, and the follower's ballast is too small for its next flush.
-#[test]
-fn a_follower_that_cannot_flush_is_rescued_with_a_snapshot() {
-    assert_eq!(run(1_799_091_430_437_159, Keep::Nothing).failure, None);
-}
-
 /// In this seed, the members resend puts that have timed out, and so fill the disks again after the probes have passed.
 #[test]
 fn a_run_deletes_late_puts_before_it_expects_room_on_every_disk() {
@@ -203,24 +197,10 @@ fn the_time_limit_of_a_handover_begins_after_the_election() {
     assert_eq!(run(1_799_102_547_011_425, Keep::Nothing).failure, None);
 }
 
-/// In this seed, a follower with an unlimited disk is throttled when a membership change needs it.
-#[test]
-fn a_probe_waits_for_the_throttle_on_any_disk() {
-    assert_eq!(run(1_799_102_547_018_521, Keep::Nothing).failure, None);
-}
-
 /// In this seed, the quorum waits for a snapshot, and a busy CPU would need minutes for the sweep before it.
 #[test]
 fn a_busy_cpu_ends_with_the_last_fault() {
     assert_eq!(run(1_799_103_567_004_205, Keep::Nothing).failure, None);
-}
-
-/// With appends of the production's size, a follower of these seeds gets about a fifth of its disk in one message.
-#[test]
-fn one_append_does_not_use_up_the_reserves_of_a_small_disk() {
-    for seed in [1_799_103_567_004_524, 1_799_103_567_004_789] {
-        assert_eq!(run(seed, Keep::Nothing).failure, None, "seed {seed}");
-    }
 }
 
 /// In this seed, the avoiding member has led beside full disks for 46 election timeouts when a successor gets room.

@@ -3,18 +3,19 @@
 //! A request counts while it is incomplete, and a large write until it is answered. Requests get what the responses
 //! leave, and at least half of the pool, so that unread responses keep no client out. Beyond that they are refused.
 //!
-//! Each connection has an [`Outbox`], and a response counts there, as a [`Charge`], until the socket has taken it.
+//! Each connection has an [`Outbox`], and a response counts there, as a [`Charge`], until the socket has taken it. A
+//! connection has one *cap*: half of what is free beyond the pool's last quarter. The cap falls as the pool fills, so
+//! any number of connections at their caps leave that quarter free. Network switches share their buffers this way.
 //!
 //! A client may leave a range or a watch unread until another of its calls has returned. If that call waited for the
 //! memory that the unread stream holds, the client would deadlock. So nothing waits for memory that a range or a watch
 //! holds:
 //!
-//! - If the pool has no room for a range, the range is sent in pieces that fit its client's HTTP/2 flow-control
-//!   window ([`Outbox::piece_turn`]).
-//! - If the pool has no room for a watch's events, the watch later catches up from history.
-//! - Any other response waits, but only for other responses in its *lane*. A connection has separate lanes for small
-//!   and for large responses. These lanes keep draining, because gRPC libraries read such responses without the
-//!   application's help.
+//! - A range beyond the cap is sent in pieces that fit its client's HTTP/2 flow-control window
+//!   ([`Outbox::piece_turn`]).
+//! - If a watch's stream has no room for its events, the watch later catches up from history.
+//! - Any other large response beyond the cap waits, but only for others of its kind. These keep draining, because gRPC
+//!   libraries read such responses without the application's help.
 //!
 //! If connections together use up the pool or the process's memory, [`Pool::shed`] closes some.
 
@@ -25,8 +26,8 @@ pub use socket::Socket;
 
 use crate::config::limits::POOL_BYTES_MAX;
 use crate::limits::{
-    MEMORY_CHECK_GROWTH, POOL_MARGIN_FRACTION, SOCKET_UNSENT_BYTES_MAX, SOCKET_UNSENT_SHARE,
-    UNSENT_CONNECTION_BYTES_MIN, UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, UNSENT_TINY_BYTES, WINDOWED_PIECES_MAX,
+    MEMORY_CHECK_GROWTH, POOL_MARGIN_FRACTION, SOCKET_UNSENT_BYTES_MAX, SOCKET_UNSENT_SHARE, UNSENT_PIECE_BYTES,
+    UNSENT_SMALL_BYTES, UNSENT_TINY_BYTES, WINDOWED_PIECES_MAX,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -47,15 +48,15 @@ pub struct Pool {
     /// The bytes of incomplete requests, and of large writes that are not answered yet.
     incomplete: AtomicUsize,
     writes: AtomicUsize,
-    /// The part of `used` in the lanes of large responses.
+    /// The part of `used` in large responses other than ranges and watch events.
     large: AtomicUsize,
     /// Set while memory is short. Even the smallest responses are then charged, so that a client which leaves them
     /// unread counts as stalled.
     charges_tiny_responses: AtomicBool,
     /// Notified when the number of connections or open calls has grown by `MEMORY_CHECK_GROWTH`.
     crowding: Notify,
-    /// The number of responses that wait for `released`. At most one response per lane waits there; the others wait for
-    /// the lane's `turn`.
+    /// The number of responses that wait for `released`. At most one per connection waits there; the others wait for
+    /// its `turn`.
     waiting: AtomicUsize,
     /// Notified when bytes return to the pool.
     released: Notify,
@@ -136,7 +137,8 @@ impl Pool {
         let outbox = Arc::new(Outbox {
             pool: self,
             socket,
-            lanes: Default::default(),
+            large: AtomicUsize::new(0),
+            turn: tokio::sync::Mutex::default(),
             pieces: Arc::new(Semaphore::new(WINDOWED_PIECES_MAX)),
             held: AtomicUsize::new(0),
             writes: AtomicUsize::new(0),
@@ -199,9 +201,11 @@ pub struct Outbox {
     pool: &'static Pool,
     socket: Option<Arc<Socket>>,
 
-    /// One lane for each [`Kind`]. Watch events are in none, so an unread watch does not stall its client's reads.
-    lanes: [Lane; 3],
-    /// Bounds the number of unsent pieces, when ranges are sent piecewise because the pool has no room for them.
+    /// The part of `held` in large responses other than ranges and watch events.
+    large: AtomicUsize,
+    /// Waiting responses take this lock in the order of their arrival.
+    turn: tokio::sync::Mutex<()>,
+    /// Bounds the number of unsent pieces, when ranges are sent piecewise because they are beyond the cap.
     pieces: Arc<Semaphore>,
     /// All bytes, including those that are shared with other connections.
     held: AtomicUsize,
@@ -222,63 +226,30 @@ pub struct Outbox {
     why_closed: OnceLock<&'static str>,
 }
 
-/// The lane of a response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    /// A response that fits into a stream's initial flow-control window.
-    Small,
-    /// A larger response, other than a range.
-    Large,
-    /// A large range.
-    List,
-}
-
-impl Kind {
-    fn of(bytes: usize) -> Self {
-        if bytes > UNSENT_SMALL_BYTES { Self::Large } else { Self::Small }
-    }
-}
-
-/// The responses of one kind on one connection.
-#[derive(Debug, Default)]
-struct Lane {
-    /// Their bytes.
-    held: AtomicUsize,
-    /// Waiting responses take this lock in the order of their arrival.
-    turn: tokio::sync::Mutex<()>,
-}
-
 impl Outbox {
-    /// Counts a response of `bytes` if there is room now. A very small one needs no room.
+    /// Counts a response of `bytes` unless it must wait. Only a large one ever does.
     pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        if bytes <= UNSENT_TINY_BYTES {
-            let is_charged = self.pool.charges_tiny_responses.load(Relaxed);
-            return Some(if is_charged { self.charge_admitted(bytes, 0) } else { Charge::default() });
+        if bytes <= UNSENT_TINY_BYTES && !self.pool.charges_tiny_responses.load(Relaxed) {
+            return Some(Charge::default());
+        }
+        if bytes <= UNSENT_SMALL_BYTES {
+            return Some(self.charge_admitted(bytes, 0));
         }
 
-        // The response must not overtake one that waits in its lane.
-        let kind = Kind::of(bytes);
-        let _turn = self.lane(kind).turn.try_lock().ok()?;
-        if self.has_room(bytes) { Some(self.charge_lane(kind, bytes)) } else { None }
+        // The response must not overtake one that waits.
+        let _turn = self.turn.try_lock().ok()?;
+        self.admits_large(bytes).then(|| self.charge_large(bytes))
     }
 
-    /// Counts a range that holds `bytes` while it is sent, if there is room now.
+    /// Counts a range that holds `bytes` while it is sent, if that is within the cap. A tiny one always is.
     pub fn try_charge_range(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        if bytes <= UNSENT_SMALL_BYTES { self.try_charge(bytes) } else { self.try_charge_list(bytes) }
+        if bytes <= UNSENT_TINY_BYTES {
+            return self.try_charge(bytes);
+        }
+        self.is_within_cap(bytes).then(|| self.charge_admitted(bytes, 0))
     }
 
-    /// Counts bytes that may wait indefinitely for their stream's window, if there is room now.
-    ///
-    /// The charge is refused unless a quarter of the pool stays free. Such bytes alone can therefore never use up the
-    /// pool, which would cause connections to be closed.
-    pub fn try_charge_list(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        let quarter = self.pool.bytes_max() / 4;
-        let fits = self.lane(Kind::List).held.load(SeqCst) + bytes <= quarter && self.pool.room() >= quarter + bytes;
-        if fits { Some(self.charge_lane(Kind::List, bytes)) } else { None }
-    }
-
-    /// Waits until the connection may buffer one more piece of a range. Only ranges that the pool has no room for are
-    /// sent this way.
+    /// Waits until the connection may buffer one more piece of a range. Only ranges beyond the cap are sent this way.
     pub async fn piece_turn(self: &Arc<Self>) -> PieceTurn {
         let permit = self.pieces.clone().acquire_owned().await.expect("it is never closed");
         PieceTurn { outbox: self.clone(), permit }
@@ -311,19 +282,19 @@ impl Outbox {
         OpenCall(self.clone())
     }
 
-    /// Waits until the response's lane has room for `bytes`, and then counts them.
+    /// Waits until a response of `bytes` is admitted, and then counts it.
     pub async fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         if let Some(charge) = self.try_charge(bytes) {
             return charge;
         }
 
-        let _turn = self.lane(Kind::of(bytes)).turn.lock().await;
+        let _turn = self.turn.lock().await;
         let _waiting = Waiting::begin(self.pool);
         loop {
             // Listening before the check ensures that no release is missed.
             let released = self.pool.released.notified();
-            if self.has_room(bytes) {
-                return self.charge_lane(Kind::of(bytes), bytes);
+            if self.admits_large(bytes) {
+                return self.charge_large(bytes);
             }
             released.await;
         }
@@ -332,7 +303,7 @@ impl Outbox {
     /// Counts a message of `bytes` without checking for room, because its producer, such as the watch hub, has already
     /// done so. `shared` is the part of `bytes` that [`Pool::share`] already counts in the pool.
     pub fn charge_admitted(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
-        self.hold(None, bytes, bytes - shared)
+        self.hold(bytes, bytes - shared, 0)
     }
 
     /// Notes that the client has taken something.
@@ -348,9 +319,14 @@ impl Outbox {
     ) -> Result<(), E> {
         tokio::select! {
             biased;
-            () = self.closed.notified() => Err(E::from(self.why_closed.get().copied().unwrap_or_default())),
+            () = self.closed.notified() => Err(E::from(self.why_closed().unwrap_or_default())),
             served = serve => served,
         }
+    }
+
+    /// Why [`Pool::shed`] has closed this connection, if it has.
+    pub fn why_closed(&self) -> Option<&'static str> {
+        self.why_closed.get().copied()
     }
 
     fn close(&self, why: &'static str) {
@@ -361,42 +337,32 @@ impl Outbox {
         self.closed.notify_one();
     }
 
-    /// Whether the lane of a response of `bytes` has room for it. A lane's bound shrinks as the pool fills.
-    fn has_room(&self, bytes: usize) -> bool {
-        let held = self.lane(Kind::of(bytes)).held.load(SeqCst);
-        let bytes_max = self.pool.bytes_max();
-        let room = self.pool.room();
-
-        // Ranges and watches may hold the whole pool, and other responses must not wait for them. So an empty lane
-        // still accepts one response. A large response is accepted only while all large responses together hold less
-        // than a quarter of the pool.
-        if room == 0 {
-            let is_small = bytes <= UNSENT_SMALL_BYTES;
-            return held == 0 && (is_small || self.pool.large.load(SeqCst) < bytes_max / 4);
-        }
-
-        let leaves_half_free = room >= bytes_max / 2 + bytes;
-        let lane_bytes_max = if leaves_half_free { bytes_max / 4 } else { UNSENT_CONNECTION_BYTES_MIN };
-        held == 0 || held + bytes <= lane_bytes_max
+    /// Whether the connection stays within its cap with `bytes` more.
+    fn is_within_cap(&self, bytes: usize) -> bool {
+        let cap = self.pool.room().saturating_sub(self.pool.bytes_max() / 4) / 2;
+        self.held.load(SeqCst) + bytes <= cap
     }
 
-    fn lane(&self, kind: Kind) -> &Lane {
-        &self.lanes[kind as usize]
+    /// Whether a large response other than a range is sent now.
+    ///
+    /// It must not wait for ranges and watches, which may fill the cap or the whole pool. So beyond the cap, such
+    /// responses go one at a time, until they are themselves a quarter of a pool that is used up.
+    fn admits_large(&self, bytes: usize) -> bool {
+        let is_alone = self.large.load(SeqCst) == 0;
+        let have_used_up_pool = self.pool.room() == 0 && self.pool.large.load(SeqCst) >= self.pool.bytes_max() / 4;
+        self.is_within_cap(bytes) || (is_alone && !have_used_up_pool)
     }
 
-    /// Counts a response in its lane, whether or not there is room.
-    fn charge_lane(self: &Arc<Self>, kind: Kind, bytes: usize) -> Charge {
-        self.lane(kind).held.fetch_add(bytes, SeqCst);
-        if kind == Kind::Large {
-            self.pool.large.fetch_add(bytes, SeqCst);
-        }
-        self.hold(Some(kind), bytes, bytes)
+    fn charge_large(self: &Arc<Self>, bytes: usize) -> Charge {
+        self.large.fetch_add(bytes, SeqCst);
+        self.pool.large.fetch_add(bytes, SeqCst);
+        self.hold(bytes, bytes, bytes)
     }
 
     /// Counts `bytes` for this connection, and the `unshared` ones among them in the pool.
-    fn hold(self: &Arc<Self>, kind: Option<Kind>, bytes: usize, unshared: usize) -> Charge {
-        self.held.fetch_add(bytes, Relaxed);
-        Charge(Some(Held { outbox: self.clone(), kind, bytes, _used: self.pool.take(unshared) }))
+    fn hold(self: &Arc<Self>, bytes: usize, unshared: usize, large: usize) -> Charge {
+        self.held.fetch_add(bytes, SeqCst);
+        Charge(Some(Held { outbox: self.clone(), bytes, large, _used: self.pool.take(unshared) }))
     }
 }
 
@@ -461,22 +427,21 @@ pub struct Charge(Option<Held>);
 #[derive(Debug)]
 struct Held {
     outbox: Arc<Outbox>,
-    kind: Option<Kind>,
     bytes: usize,
-    /// Dropped after the lane is updated, since it wakes the waiting responses.
+    /// What it has added to the counts of large responses.
+    large: usize,
+    /// Dropped after the outbox is updated, since it wakes the waiting responses.
     _used: Used,
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        if let Some(kind) = self.kind {
-            self.outbox.lane(kind).held.fetch_sub(self.bytes, SeqCst);
-        }
-        if self.kind == Some(Kind::Large) {
-            self.outbox.pool.large.fetch_sub(self.bytes, SeqCst);
+        if self.large > 0 {
+            self.outbox.large.fetch_sub(self.large, SeqCst);
+            self.outbox.pool.large.fetch_sub(self.large, SeqCst);
         }
 
-        self.outbox.held.fetch_sub(self.bytes, Relaxed);
+        self.outbox.held.fetch_sub(self.bytes, SeqCst);
         self.outbox.note_progress();
     }
 }

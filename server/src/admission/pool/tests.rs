@@ -26,7 +26,7 @@ fn fill(outbox: &Arc<Outbox>) -> Vec<Charge> {
 }
 
 #[test]
-fn a_connection_at_its_share_waits_and_stalls_neither_others_nor_its_own_small_responses() {
+fn a_connection_at_its_cap_waits_and_stalls_neither_others_nor_its_own_small_responses() {
     let pool = pool();
     let (slow, other) = (pool.outbox(), pool.outbox());
     let mut held = fill(&slow);
@@ -46,7 +46,7 @@ fn unread_ranges_and_watches_make_no_other_response_wait() {
     let pool = pool();
     let outboxes: Vec<_> = (0..5).map(|_| pool.outbox()).collect();
     let lists: Vec<_> = outboxes.iter().filter_map(|outbox| outbox.try_charge_range(4 * MIB)).collect();
-    assert_eq!((lists.len(), pool.room()), (3, 4 * MIB));
+    assert_eq!((lists.len(), pool.room()), (2, 8 * MIB));
     let _events = outboxes[0].charge_admitted(20 * MIB, 0);
 
     assert!(outboxes[0].try_charge(MIB).is_some() && outboxes[0].try_charge(UNSENT_SMALL_BYTES).is_some());
@@ -56,17 +56,28 @@ fn unread_ranges_and_watches_make_no_other_response_wait() {
 }
 
 #[test]
+fn any_number_of_connections_at_their_caps_leave_a_quarter_of_the_pool_free() {
+    let pool = pool();
+    let outboxes: Vec<_> = (0..100).map(|_| pool.outbox()).collect();
+    let unread = |outbox: &Arc<Outbox>| Vec::from_iter(std::iter::from_fn(|| outbox.try_charge_range(8 << 10)));
+    let held: Vec<_> = outboxes.iter().map(unread).collect();
+
+    assert_eq!(held[0].len() * (8 << 10), 4 * MIB);
+    assert!((4 * MIB..5 * MIB).contains(&pool.room()), "{}", pool.room());
+}
+
+#[test]
 fn a_used_up_budget_closes_the_largest_stalled_connections_and_none_that_reads() {
     let pool = pool();
     let outboxes: Vec<_> = (0..10).map(|_| pool.outbox()).collect();
     let held: Vec<_> = outboxes.iter().map(fill).collect();
-    assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [4, 4, 1, 1, 1, 1, 1, 1, 1, 1]);
+    assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [4, 3, 2, 1, 1, 1, 1, 1, 1, 1]);
     for _ in 0..4 {
         assert_eq!(closed(&outboxes), [0; 0]);
         outboxes[0].note_progress();
         pool.shed(memory(10), SECOND);
     }
-    assert_eq!(closed(&outboxes), [1]);
+    assert_eq!(closed(&outboxes), [1, 2]);
 }
 
 #[test]

@@ -103,7 +103,7 @@ impl Sender {
 
         let pieces = if unsent <= window {
             vec![turn.attach(copy_range(&parts, self.chunk_offset, unsent))]
-        } else if let Some(charge) = self.outbox.try_charge_list(unsent) {
+        } else if let Some(charge) = self.outbox.try_charge_range(unsent) {
             charge.attach(copy_range(&parts, self.chunk_offset, unsent)).collect()
         } else {
             // Neither the window nor the pool has room, so only one slice is sent, and the chunk is read again later.
