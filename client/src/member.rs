@@ -1,4 +1,4 @@
-//! Client methods for mechictl that are not RPCs: they return the local addresses and a member's metrics.
+//! Client methods for mechictl that are not RPCs: they return the local addresses and a member's pages.
 
 use crate::client::Client;
 use crate::connection::connect_unix;
@@ -14,21 +14,25 @@ impl Client {
         self.inner.pool.local_addresses()
     }
 
-    /// Reads `/metrics` of the first endpoint, in one attempt and on a connection of its own. It has no timeout.
+    /// Reads a path of the first endpoint by HTTP/1, in one attempt and on a connection of its own. It has no timeout.
+    /// It sends the token if there is one, and never logs in.
     #[doc(hidden)] // For mechictl alone.
-    pub async fn metrics(&self, bytes_max: usize) -> Result<Bytes, http::Error> {
+    pub async fn http_get(&self, path: &str, bytes_max: usize) -> Result<Bytes, http::Error> {
         match &self.inner.pool.first_endpoint().address {
             Address::Tcp(host, port) => {
                 let stream = Connector::new(self.config().dial_timeout).connect(host, *port).await?;
-                self.metrics_over(stream, bytes_max).await
+                self.get_over(stream, path, bytes_max).await
             }
-            Address::Unix(path) => self.metrics_over(connect_unix(path).await?, bytes_max).await,
+            Address::Unix(socket) => self.get_over(connect_unix(socket).await?, path, bytes_max).await,
         }
     }
 
-    async fn metrics_over(&self, stream: impl http::Stream, bytes_max: usize) -> Result<Bytes, http::Error> {
+    async fn get_over(&self, stream: impl http::Stream, path: &str, bytes_max: usize) -> Result<Bytes, http::Error> {
         let endpoint = self.inner.pool.first_endpoint();
-        let request = http::request(&endpoint.authority(), "/metrics");
+        let mut request = http::request(&endpoint.authority(), path);
+        if let Some(token) = self.inner.tokens.issued() {
+            request = request.header("authorization", token);
+        }
 
         let (status, body) = match &self.inner.pool.tls {
             Some(tls) if endpoint.is_secure => {

@@ -66,6 +66,14 @@ impl Tokens {
         Ok(Link { token, ..link })
     }
 
+    /// The token that calls carry now.
+    pub(crate) fn issued(&self) -> Option<HeaderValue> {
+        match &*self.current.lock() {
+            Token::Issued(token) => Some(token.clone()),
+            Token::Missing | Token::NotNeeded => None,
+        }
+    }
+
     /// Handles an error of this `kind` for a request that carried the token `sent`. If the server refused the token and
     /// the client has credentials, discards the token and returns true: a retry will use a new token, and may succeed.
     pub(crate) fn discard_if_refused(&self, sent: Option<&HeaderValue>, kind: Kind) -> bool {

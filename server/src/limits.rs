@@ -141,10 +141,6 @@ pub const UNSENT_TINY_BYTES: usize = 4 << 10;
 /// A response of up to this many bytes does not wait behind the larger ones of its connection.
 pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
 
-/// Bytes of small responses that a connection may always hold while the pool is not used up. It may hold the same
-/// amount of large responses.
-pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
-
 /// Responses are sent in pieces of this size. Each piece that a connection sends counts as progress.
 pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
 
@@ -560,6 +556,9 @@ pub const SKETCH_SLOTS_MAX: usize = 1_024;
 /// Bytes of a user's name, a prefix or a key in a report of the load; the rest is cut off.
 pub const LOAD_NAME_BYTES_MAX: usize = 256;
 
+/// Bytes of a key among the most written ones; the rest is cut off.
+pub const LOAD_KEY_BYTES_MAX: usize = 2 << 10;
+
 /// Entries of each ranking in a report of the load; lighter ones are left out.
 pub const LOAD_ROWS_MAX: usize = 50;
 
@@ -595,3 +594,29 @@ pub const LOCAL_FAILURES_MAX: u32 = 5;
 
 /// How long the members of a local cluster may take to stop; then they are killed.
 pub const LOCAL_STOP_MAX: Duration = Duration::from_secs(10);
+
+// The member's report.
+
+/// The series of troubles that a member remembers. A further one replaces the one with the fewest events.
+pub const TROUBLES_MAX: usize = 256;
+
+/// Characters of a trouble's subject or detail; the rest is cut off.
+pub const TROUBLE_CHARS_MAX: usize = 300;
+
+/// A request that takes this long counts as a trouble.
+pub const TROUBLED_REQUEST_TIME: Duration = Duration::from_secs(1);
+
+/// Watchers count as a trouble once some have been behind for this long without a break.
+pub const TROUBLED_WATCHERS_TIME: Duration = Duration::from_secs(30);
+
+/// The clients that a member remembers. A further one replaces the one that has been away for the longest time.
+pub const REMEMBERED_CLIENTS_MAX: usize = 1_024;
+
+/// For how long a member remembers a client without a connection.
+pub const REMEMBERED_CLIENT_TIME: Duration = Duration::from_secs(24 * 3_600);
+
+/// The runs of its process that a member remembers.
+pub const RUNS_MAX: usize = 32;
+
+/// How long the report waits for the driver, which may hang with the disk.
+pub const REPORT_WAIT_MAX: Duration = Duration::from_millis(200);

@@ -83,6 +83,18 @@ class Cluster:
             "the check passes", lambda: json.loads(self.mechictl("migrate check -w json").stdout).get("steps")
         )
 
+    def has_notice(self, words: str) -> None:
+        """Waits until the doctor reports the takeover, and no member as down or cut off."""
+
+        def findings() -> list[dict[str, str]]:
+            found = json.loads(self.mechictl("doctor -w json").stdout)["findings"]
+            return [one for one in found if one["cause"] in ("takeover", "member-down", "member-cut-off")]
+
+        def is_reported() -> bool:
+            return [(one["severity"], words in one["text"]) for one in findings()] == [("notice", True)]
+
+        eventually(lambda: f"the doctor has a notice: {findings()}", is_reported)
+
     def replace(self, name: str, by: signal.Signals = signal.SIGTERM) -> None:
         self.processes[name].stop(by)
         self.start(name, MECHI)
@@ -99,6 +111,7 @@ class Cluster:
         self.replace(first)
         self.processes[first].says("waits for 1 more")
         progress("one member waits")
+        self.has_notice("waits for 1 more")
         self.replace(second)
         self.wait_for(second, "/health")
         self.replace(third, signal.SIGKILL)

@@ -22,6 +22,8 @@ CALLS = 'grpc_server_handled_total{grpc_type="unary",grpc_code='
 REVISION = "etcd_debugging_mvcc_current_revision{"
 REFUSALS = "mechi_prefix_quota_refusals_total{mode="
 PEER = "etcd_network_active_peers{Remote="
+TROUBLES = "mechi_troubles_total{kind="
+COMPACTED = "etcd_debugging_mvcc_compact_revision{"
 CPU = "process_cpu_seconds_total{"
 CERTIFICATE = "mechi_certificate_expiration_timestamp_seconds{"
 # A member has one such series. The label lets the test try a yearly and a daily certificate on the same member.
@@ -75,6 +77,15 @@ HEALTHY = {
     CLIENT_LIFETIME + '"yearly"': (365 * 86400, 0),
     CLIENT_CERTIFICATE + '"daily"': (12 * 3600, 60),
     CLIENT_LIFETIME + '"daily"': (86400, 0),
+    TROUBLES + '"denied"': (9, 0),
+    TROUBLES + '"token"': (0, 1),
+    "etcd_server_is_learner{": (0, 0),
+    COMPACTED: (-20_000, 600),
+    "etcd_debugging_mvcc_keys_total{": (100, 0),
+    "mechi_auto_compaction_enabled{": (0, 0),
+    "mechi_memory_used_ratio{": (0.5, 0),
+    "mechi_clock_seconds{": (0, 60),
+    'mechi_build_info{version="1"': (1, 0),
     "process_start_time_seconds{": (0, 0),
     "process_open_fds{": (100, 0),
     "process_max_fds{": (1024, 0),
@@ -104,7 +115,7 @@ def on_all(series):
 CASES = {
     "nothing": ({}, []),
     "nobody writes": (on_all(REVISION), []),
-    "one member is down": (down(["m1"]), ["MemberDown warning failed-start"]),
+    "one member is down": (down(["m1"]), ["MemberDown warning failed-start", "TwoVoters warning members"]),
     "the quorum is lost": (
         down(["m2", "m3"]) | goes_on("etcd_server_has_leader{", value=0),
         ["MemberDown warning failed-start", "NoLeader critical recovery"],
@@ -113,7 +124,7 @@ CASES = {
     "discovery finds no member": (ends(MEMBERS), ["ClusterDown critical failed-start"]),
     "discovery loses one member": (
         ends(["m2"]) | goes_on(PEER + '"b"', value=0),
-        ["MemberUnreachable warning members"],
+        ["MemberUnreachable warning members", "TwoVoters warning members"],
     ),
     "a member restarts once": (goes_on(CPU, 6, value=0), []),
     "a member keeps crashing": ({(CPU, "m1"): "1+6x3 " * (BAD_MINUTES // 4)}, ["MemberRestarts warning restart"]),
@@ -164,11 +175,28 @@ CASES = {
         goes_on(CLIENT_CERTIFICATE + '"daily"', value=2e4),
         ["ClientCertificateExpires warning certificates"],
     ),
+    "a client is locked out": (goes_on(TROUBLES + '"denied"', 1), ["ClientsFail critical doctor"]),
+    "a client never logs in again": (goes_on(TROUBLES + '"token"', 60), ["ClientsFail critical doctor"]),
+    "a voter becomes a learner": (goes_on("etcd_server_is_learner{", value=1), ["TwoVoters warning members"]),
+    "compactions end": (on_all(COMPACTED), ["NotCompacted warning space"]),
+    "the members compact rarely": (
+        on_all(COMPACTED) | goes_on("mechi_auto_compaction_enabled{", value=1, members=MEMBERS),
+        [],
+    ),
+    "memory fills": (goes_on("mechi_memory_used_ratio{", 0.004), ["MemoryAlmostUsed warning sizing"]),
+    "a clock drifts": (goes_on("mechi_clock_seconds{", 61), ["WrongClock warning doctor"]),
+    "an upgrade stops halfway": (
+        {('mechi_build_info{version="2"', "m1"): f"1+0x{BAD_MINUTES}"},
+        ["MixedVersions warning upgrade"],
+    ),
     "descriptors leak": (goes_on("process_open_fds{", 9), ["FewFileDescriptors warning sizing"]),
 }
 
 
 def input_series(trouble):
+    for (series, member), later in trouble.items():
+        if series not in HEALTHY:
+            yield {"series": f'{series},job="mechi",instance="{member}"}}', "values": f"_x{HEALTHY_MINUTES} {later}"}
     for series, (first, gain) in HEALTHY.items():
         for member in MEMBERS:
             later = trouble.get((series, member)) or goes_on(series, gain, members=[member])[series, member]

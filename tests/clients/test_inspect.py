@@ -182,7 +182,7 @@ def test_top_names_the_client_with_a_fifth_of_the_load_among_200_behind_one_addr
 
         eventually(f"top names {wanted}", is_named)
         members[0][1].stop(signal.SIGKILL)
-        assert "without m1: no response in time" in mechictl(members[1][0], "top", "--once")
+        assert re.search("without m1: .* refuses connections", mechictl(members[1][0], "top", "--once"))
 
 
 def test_top_names_a_watcher_that_does_not_read_and_fits_a_small_terminal(tmp_path: Path) -> None:
@@ -465,7 +465,7 @@ def test_the_page_has_the_past_folds_a_large_folder_and_copies_a_value(tmp_path:
         look(browser, "value")
         browser.value("navigator.clipboard.writeText = async text => { window.copied = text }")
         browser.click("#detail button", "Copy")
-        assert "replicas: 2" in eventually("it is copied", lambda: browser.value("window.copied"))
+        assert eventually("it is copied", lambda: browser.value("window.copied")) == '{"name": "web", "replicas": 2}'
     assert browser.problems() == []
 
 

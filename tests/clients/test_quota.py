@@ -62,7 +62,7 @@ def test_a_refusal_names_prefix_limit_and_use_raises_no_alarm_and_ends_with_a_de
         assert mechictl(port, "txn", value=b"\nput /r/a/3 v\ndel /r/a/1\n\n\n").startswith("SUCCESS")
         assert mechictl(port, "alarm", "list") == ""
         assert rules(port)["/r/*/"]["refusals"] == 2 and "100%" in mechictl(port, "du", "/r/a/")
-        series = 'mechi_prefix_quota_used_ratio{mode="enforce",rule="/r/*/"}'
+        series = 'mechi_prefix_quota_used_ratio{folder="/r/a/",mode="enforce",rule="/r/*/"}'
         eventually("the use is a metric", lambda: metrics(port).get(series) == "1")
         mechictl(port, "del", "/r/a/2")
         mechictl(port, "put", "/r/a/4", "v")

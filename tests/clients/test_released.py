@@ -44,6 +44,8 @@ CHANGES = [
     Change("~ mechictl undo --prefix /config/ --from", "only creates what is missing", has_other_code=True),
     Change("$ mechictl get /config/replicas", "only creates what is missing"),
     Change("~ mechictl undo --prefix /registry/", "matches no key", has_other_code=True),
+    Change("~ mechictl security status", "names the clients that a fix"),
+    Change("~ mechictl migrate check", "steps include Patroni"),
     Change("$ mechi-control test --seeds 2 --faults stall", "verdict `incomplete`", has_other_code=True),
     Change("$ mechi-control test --seeds 2 --jobs 2", "verdict `incomplete`", has_other_code=True),
 ]

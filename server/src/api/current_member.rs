@@ -19,12 +19,15 @@ use crate::api::http;
 use crate::member::handle::MemberHandle;
 use crate::member::peer_info::{ClusterInfo, Progress};
 use crate::peer::hello::{self, CallingPeer};
+use crate::telemetry::activity;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb as pb;
+use mechi_report::Report;
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,6 +190,7 @@ impl CurrentMember {
         let for_members = self.clone();
         let for_cluster = self.clone();
         let for_progress = self.clone();
+        let for_report = self.clone();
 
         http::Member {
             status: Arc::new(move || for_status.handle().map(|handle| handle.status()).unwrap_or_default()),
@@ -195,8 +199,28 @@ impl CurrentMember {
             serves_clients: Arc::new(move || for_serving.server().is_some()),
             members: Arc::new(move || for_members.members()),
             cluster: Arc::new(move || for_cluster.cluster_info()),
+            report: Arc::new(move |asker| for_report.clone().report(asker).boxed()),
             reached: Arc::new(move |member_id| for_progress.progress_of(member_id)),
         }
+    }
+
+    /// What the open member says about itself, or else what the process does.
+    async fn report(self, asker: Option<http::Asker>) -> Report {
+        let Some(handle) = self.handle() else {
+            let (state, reason) = activity::get();
+            return Report { state, reason, ..Report::default() };
+        };
+
+        let server = self.server();
+        let (state, reason) = handle.state(server.as_ref().is_some_and(|server| !server.options.only_backups));
+        let has_names = match server.zip(asker) {
+            Some((server, asker)) => server.may_see_clients(&asker.credentials, asker.address).await,
+            None => false,
+        };
+
+        let peers = handle.peers_for_report().await;
+        let (members, clients) = (handle.members_for_report(), handle.clients_for_report());
+        Report { state, reason, peers, has_names, members, clients, ..Report::default() }
     }
 
     /// Reads one key, to show that reads work.

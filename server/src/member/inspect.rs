@@ -141,13 +141,12 @@ impl MemberHandle {
 
 /// Describes the largest prefixes for a log line, without naming both a folder and something inside it.
 ///
-/// If a folder's subfolders in `rows` make up more than half of its size, the subfolders are named instead of the
-/// folder.
+/// If a folder's few largest subfolders make up more than half of its size, they are named instead of the folder.
 fn describe_largest(rows: &[Space]) -> String {
     let mut named: Vec<&Space> = Vec::new();
     for row in rows {
         let inner_folders = rows.iter().filter(|inner| !inner.is_key && contains(row, inner));
-        let inner_bytes: u64 = inner_folders.map(total_bytes).sum();
+        let inner_bytes: u64 = inner_folders.take(LOGGED_PREFIXES_MAX).map(total_bytes).sum();
         let is_within_named = named.iter().any(|folder| contains(folder, row));
         let is_mostly_subfolders = inner_bytes > total_bytes(row) / 2;
         if !is_mostly_subfolders && !is_within_named {

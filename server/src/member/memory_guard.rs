@@ -18,6 +18,7 @@ impl MemberHandle {
         let mut elapsed = Duration::ZERO;
         loop {
             let usage = gauge.read();
+            self.metrics().mechi.memory_used_ratio.set(usage.charged_bytes as f64 / usage.limit_bytes.max(1) as f64);
 
             // If the keeper's queue is full, `resize` fails, and the next check tries again.
             if let Some(derived) = usage.derived_limit()

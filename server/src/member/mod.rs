@@ -14,6 +14,7 @@ mod peer_callbacks;
 mod reopen;
 pub mod handle;
 mod inspect;
+mod report;
 mod memory_guard;
 pub mod quota;
 mod quota_rules;

@@ -128,34 +128,50 @@ impl MemberHandle {
 
     /// Sets the gauge of each rule to the use of its fullest scope. Returns the labels of all rules.
     async fn publish_used_ratios(&self) -> BTreeSet<[String; 2]> {
-        let mut all_labels = BTreeSet::new();
+        /// From this use on, the gauge names the folder. Below it, the fullest one changes too often for a label.
+        const NAMED_RATIO_MIN: f64 = 0.8;
+
         let scopes_max = 1;
-        for status in self.quota_rules(&Caller::Member, scopes_max, None).await {
-            let labels = labels(&status.rule.unwrap_or_default());
-            let used_ratio = status.uses.first().map_or(0.0, |fullest| fullest.used_ratio);
-            self.0.metrics.mechi.prefix_quota_used_ratio.with_label_values(&labels).set(used_ratio);
-            all_labels.insert(labels);
+        let statuses = self.quota_rules(&Caller::Member, scopes_max, None).await;
+
+        let gauges = &self.0.metrics.mechi.prefix_quota_used_ratio;
+        let mut outdated = series_of(gauges, ["rule", "mode", "folder"]);
+        let mut all_labels = BTreeSet::new();
+        for status in statuses {
+            let [rule, mode] = labels(&status.rule.unwrap_or_default());
+            let fullest = status.uses.into_iter().next().unwrap_or_default();
+            let folder = if fullest.used_ratio >= NAMED_RATIO_MIN { &fullest.prefix[..] } else { &[] };
+
+            let series = [rule.clone(), mode.clone(), String::from_utf8_lossy(folder).into_owned()];
+            gauges.with_label_values(&series).set(fullest.used_ratio);
+            outdated.remove(&series);
+            all_labels.insert([rule, mode]);
+        }
+
+        for series in outdated {
+            // This fails only if the series is gone already.
+            let _ = gauges.remove_label_values(&series);
         }
         all_labels
     }
 
     fn remove_series_of_deleted_rules(&self, current_labels: &BTreeSet<[String; 2]>) {
-        let metrics = &self.0.metrics.mechi;
-
-        // Take the existing series from the refusal counter. A rule may have been created, hit and deleted since the
-        // last round, and would then appear only there.
-        let families = metrics.prefix_quota_refusals_total.collect();
-        for series in families.iter().flat_map(|family| family.get_metric()) {
-            let labels = ["rule", "mode"].map(|name| {
-                let label = series.get_label().iter().find(|label| label.name() == name);
-                label.map(|label| label.value().to_owned()).unwrap_or_default()
-            });
-
-            if !current_labels.contains(&labels) {
-                // Removing fails if the series does not exist, which is fine.
-                let _ = metrics.prefix_quota_used_ratio.remove_label_values(&labels);
-                let _ = metrics.prefix_quota_refusals_total.remove_label_values(&labels);
-            }
+        let refusals = &self.0.metrics.mechi.prefix_quota_refusals_total;
+        for labels in series_of(refusals, ["rule", "mode"]).difference(current_labels) {
+            // This fails only if the series is gone already.
+            let _ = refusals.remove_label_values(labels);
         }
     }
+}
+
+/// The values of these labels in each series of a metric.
+fn series_of<const N: usize>(metric: &impl Collector, names: [&str; N]) -> BTreeSet<[String; N]> {
+    let mut all = BTreeSet::new();
+    for series in metric.collect().iter().flat_map(|family| family.get_metric()) {
+        all.insert(names.map(|name| {
+            let label = series.get_label().iter().find(|label| label.name() == name);
+            label.map(|label| label.value().to_owned()).unwrap_or_default()
+        }));
+    }
+    all
 }

@@ -43,6 +43,7 @@ pub(crate) use dial::host;
 pub use fence::Fence;
 pub use hello::{History, Lane, Removal, upgrade_advice};
 pub use peers::{PeerStatus, Peers, PeersConfig};
+pub use shared::Loss;
 pub use timeouts::Timeouts;
 
 use bytes::Bytes;

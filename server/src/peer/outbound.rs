@@ -8,9 +8,10 @@
 
 use super::dial::explain;
 use super::hello::{self, Lane, Removal};
-use super::shared::{Member, Shared};
+use super::shared::{Loss, Member, Shared};
 use crate::config::urls::Url;
 use crate::limits::{PEER_DIAL_PAUSE_MAX, PEER_DIAL_PAUSE_MIN, PEER_PROBE_INTERVAL, PEER_STABLE_TIME, PEER_STOP_GRACE};
+use crate::telemetry::troubles::{self, Kind};
 use futures_util::StreamExt;
 use mechi_core::input::Input;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
@@ -41,7 +42,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
                     continue;
                 }
             }
-            Err(why) => log_dial_failure(member, lane, &why),
+            Err(why) => report_dial_failure(member, lane, &why),
         }
 
         tokio::select! {
@@ -53,7 +54,11 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
     }
 }
 
-fn log_dial_failure(member: &Member, lane: Lane, why: &str) {
+fn report_dial_failure(member: &Member, lane: Lane, why: &str) {
+    if lane == Lane::Urgent {
+        why.clone_into(&mut member.loss.lock().why);
+    }
+
     if member.dial_errors[lane as usize].may_log(why) {
         // etcd logs this value in the field `error`, and start scripts look for it.
         let error = why.contains(hello::OTHER_CLUSTER).then_some("cluster ID mismatch");
@@ -136,6 +141,9 @@ async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Con
         ended = end.message() => Some(ended),
         () = measure_round_trips(shared, member, lane, channel.clone()) => None,
     };
+    if lane == Lane::Urgent {
+        *member.loss.lock() = Loss { has_left: matches!(end_by_peer, Some(Ok(_))), ..Loss::now() };
+    }
     mark_down(shared, member, lane);
 
     let Some(end_by_peer) = end_by_peer else { return };
@@ -145,6 +153,9 @@ async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Con
         Err(status) => {
             let why = status.message();
             tracing::warn!(member = member.label, lane = lane.name(), why, "lost the connection with another member");
+            if lane == Lane::Urgent {
+                troubles::note(Kind::LostPeer, &member.label, &why);
+            }
             shared.report_reset(member);
         }
     }

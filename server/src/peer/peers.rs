@@ -9,7 +9,7 @@ use super::fetch;
 use super::hello::{Hello, Lane, PROTOCOL};
 use super::inbound::Inbound;
 use super::lease;
-use super::shared::{Member, Shared};
+use super::shared::{Loss, Member, Shared};
 use super::timeouts::Timeouts;
 use super::{LocalMember, Outgoing};
 use crate::admission::request_budget::bodies;
@@ -95,12 +95,14 @@ pub struct Peers {
 }
 
 /// The state of the connections to another member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The other member.
     pub id: MemberId,
     /// Since when it is connected; `None` if it is not.
     pub active_since: Option<Instant>,
+    /// How it was last lost.
+    pub loss: Loss,
 }
 
 impl Peers {
@@ -270,8 +272,11 @@ impl Peers {
 
     /// The state of the connections to all other members.
     pub fn status(&self) -> Vec<PeerStatus> {
-        let members = self.shared.members();
-        members.iter().map(|member| PeerStatus { id: member.id, active_since: self.active_since(member.id) }).collect()
+        let status = |member: &Arc<Member>| {
+            let active_since = self.active_since(member.id);
+            PeerStatus { id: member.id, active_since, loss: member.loss.lock().clone() }
+        };
+        self.shared.members().iter().map(status).collect()
     }
 
     /// Sends the queued messages, closes every connection cleanly, and waits for all tasks. Afterwards the service

@@ -86,6 +86,8 @@ pub(super) struct Member {
     pub(super) offer_errors: LogLimit,
     /// The urgent connection and the time at which it was established; `None` while it is down.
     pub(super) channel: Mutex<Option<(Channel, Instant)>>,
+    /// How the urgent connection has last ended.
+    pub(super) loss: Mutex<Loss>,
     /// Counts how many times the bulk connection broke.
     pub(super) bulk_breaks: watch::Sender<u64>,
 
@@ -103,6 +105,23 @@ pub(super) struct Member {
     /// Whether a broken connection to this member was reported, and the member has not been heard from since. When its
     /// process ends, both lanes break in both directions, and only the first break is reported.
     is_reset_reported: AtomicBool,
+}
+
+/// The lack of a connection to a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// When the last connection has ended, or when the member became known.
+    pub since: Instant,
+    /// Whether the member has ended that connection itself.
+    pub has_left: bool,
+    /// Why the last attempt to connect has failed.
+    pub why: String,
+}
+
+impl Loss {
+    pub(super) fn now() -> Self {
+        Self { since: Instant::now(), has_left: false, why: String::new() }
+    }
 }
 
 /// The newest stream from a member on one lane.
@@ -297,6 +316,7 @@ impl Member {
             dial_errors: Default::default(),
             offer_errors: LogLimit::default(),
             channel: Mutex::new(None),
+            loss: Mutex::new(Loss::now()),
             bulk_breaks: watch::channel(0).0,
             offers,
             answers,

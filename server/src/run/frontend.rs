@@ -49,7 +49,7 @@ impl<'a> Frontend<'a> {
         Ok(Self { config, listeners, current, http, metrics, traces })
     }
 
-    /// Serves the peer and metrics URLs.
+    /// Serves the peer and metrics URLs, and the member's report on the client URLs.
     pub(super) fn serve_peers(&mut self, tls: &Sides) {
         let join = join::router(self.current.clone(), tls.clone(), self.config.safeguards.clone());
         let members_only = repair::router(self.current.clone())
@@ -57,6 +57,10 @@ impl<'a> Frontend<'a> {
             .merge(auto_join::router(self.config, self.current.clone()));
 
         self.listeners.serve_peers(&self.http, &join, &members_only, self.current.peer_router());
+
+        let service = grpc::Service::new(self.current.clone(), &self.metrics);
+        let gateway = http::gateway::router(service.clone(), self.config);
+        self.listeners.hold_clients(&self.http, &gateway, service);
     }
 
     /// Serves the client URLs with this member from now on.
@@ -73,10 +77,7 @@ impl<'a> Frontend<'a> {
             lease_ttl_min: grpc::Options::lease_ttl_min(election_timeout_ms),
         };
         self.current.serve(grpc::Server { member: handle.clone(), options, traces: self.traces.clone() });
-
-        let service = grpc::Service::new(self.current.clone(), &self.metrics);
-        let gateway = http::gateway::router(service.clone(), config);
-        self.listeners.serve_clients(&self.http, &gateway, service);
+        self.listeners.serve_clients();
     }
 
     /// Turns clients away whenever the member has stepped out. It never returns.

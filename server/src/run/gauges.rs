@@ -1,15 +1,18 @@
 //! Samples the metrics that are not maintained on the request path, once a second and before every scrape.
 
 use crate::admission::{pool, request_budget};
+use crate::limits::TROUBLED_WATCHERS_TIME;
 use crate::member::Member;
 use crate::member::handle::MemberHandle;
 use crate::pipeline::pending::Pending;
-use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::troubles::{self, Kind};
+use crate::telemetry::{gauges, logs};
 use mechi_core::types::MemberId;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 /// A function that updates the metrics.
 pub(super) type Refresh = Arc<dyn Fn() + Send + Sync>;
@@ -24,6 +27,8 @@ pub(super) fn refresher(member: &Member, metrics: Arc<Metrics>) -> Refresh {
         last_events_sent: 0,
         last_leases_expired: 0,
         last_leader: None,
+        last_dropped_lines: logs::dropped_lines(),
+        watchers_kept_up_at: Instant::now(),
     });
     Arc::new(move || refresher.lock().refresh())
 }
@@ -38,6 +43,9 @@ struct Refresher {
     last_events_sent: u64,
     last_leases_expired: u64,
     last_leader: Option<MemberId>,
+    last_dropped_lines: u64,
+    /// When no watcher was last behind.
+    watchers_kept_up_at: Instant,
 }
 
 impl Refresher {
@@ -49,6 +57,21 @@ impl Refresher {
         self.refresh_watches();
         self.count_expired_leases();
         self.count_leader_change();
+        self.note_troubles();
+    }
+
+    fn note_troubles(&mut self) {
+        let slow_watchers = self.metrics.mvcc.slow_watcher_total.get();
+        if slow_watchers == 0 {
+            self.watchers_kept_up_at = Instant::now();
+        } else if self.watchers_kept_up_at.elapsed() >= TROUBLED_WATCHERS_TIME {
+            troubles::note(Kind::SlowWatchers, "", &format_args!("{slow_watchers} behind"));
+        }
+
+        let dropped_lines = logs::dropped_lines();
+        if dropped_lines > std::mem::replace(&mut self.last_dropped_lines, dropped_lines) {
+            troubles::note(Kind::LostLog, "", &format_args!("{dropped_lines} lines since its start"));
+        }
     }
 
     fn refresh_memory(&self) {
@@ -87,7 +110,9 @@ impl Refresher {
         let leader = self.handle.driver().role().leader;
         if leader.is_some() && leader != self.last_leader {
             self.metrics.server.leader_changes_seen_total.inc();
-            self.last_leader = leader;
+            if std::mem::replace(&mut self.last_leader, leader).is_some() {
+                troubles::note(Kind::Election, "", &"");
+            }
         }
     }
 }

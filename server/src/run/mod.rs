@@ -8,6 +8,7 @@
 pub mod notify;
 mod signals;
 mod restart;
+mod runs;
 mod gauges;
 mod background;
 mod repair;

@@ -8,10 +8,12 @@ use crate::api::listener::Listeners;
 use crate::config::Config;
 use crate::member::repair::Repair;
 use crate::storage::recovery::Damaged;
+use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Sides;
 use anyhow::{Error, Result, bail};
 use axum::Router;
+use mechi_report::State;
 use std::sync::Arc;
 
 /// Repairs the member and restarts the program, if its start has failed with an `error` that indicates damage. It
@@ -34,6 +36,7 @@ pub(super) async fn if_damaged(
     let Some(Damaged { what, .. }) = error.downcast_ref() else { return Err(error) };
     tracing::error!(what, "the data directory is damaged: this member asks its peers for a repair");
 
+    activity::set(State::Starting, "its data is damaged, and it asks the other members for a copy");
     let repair = Repair { config, tls: tls.peers.clone(), metrics, incoming_peer: || current.caller() };
     let Some(repaired) = signals.unless_stopped(repair.run()).await else { return Ok(()) };
     match repaired {

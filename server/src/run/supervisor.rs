@@ -6,6 +6,7 @@
 //! meanwhile.
 
 use super::frontend::{Calls, Frontend};
+use super::runs::Runs;
 use super::signals::Signals;
 use super::{STOP_DRAIN_MAX, background, gauges, notify, repair, restart};
 use crate::api::listener::Listeners;
@@ -28,12 +29,14 @@ use crate::storage::no_space::{self, Cause};
 use crate::storage::recovery::doubts::Doubt;
 use crate::storage::recovery::free_space;
 use crate::storage::{damage, recovery};
+use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Sides;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::effect::RoleKind;
 use mechi_core::limits::STORE_SPARE_BYTES;
 use mechi_core::types::MemberId;
+use mechi_report::State;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -53,6 +56,8 @@ pub(super) struct Supervisor<'a> {
     reopen_requests: mpsc::Receiver<Reopen>,
     signals: Signals,
     began: Instant,
+    /// `None` until the member is first open.
+    runs: Option<Runs>,
 
     /// Whether the peers were asked if this member may take part. A process asks only once.
     has_consulted: bool,
@@ -104,6 +109,7 @@ impl<'a> Supervisor<'a> {
             reopen_requests,
             signals,
             began: Instant::now(),
+            runs: None,
             has_consulted: false,
             has_served: false,
             _certificate_reload: certificate_reload,
@@ -125,6 +131,7 @@ impl<'a> Supervisor<'a> {
         self.frontend.serve_peers(&self.tls);
 
         if is_founder {
+            activity::set(State::Starting, "it asks the other members whether the cluster is new");
             let (tls, backups) = (self.tls.peers.as_deref(), self.surroundings.backups.as_ref());
             let check = self.bootstrap.refuse_known(config, tls, backups, || self.frontend.current.caller());
             let Some(checked) = self.signals.unless_stopped(check).await else { return Ok(()) };
@@ -146,6 +153,9 @@ impl<'a> Supervisor<'a> {
             self.prepare_reopening(why)?;
         }
 
+        if let Some(runs) = self.runs.filter(|_| self.signals.is_stop_requested()) {
+            runs.end_by_signal();
+        }
         if let Some(traces) = &self.frontend.traces {
             traces.stop();
         }
@@ -157,6 +167,7 @@ impl<'a> Supervisor<'a> {
         // Discard pending requests to reopen, since this opening satisfies them.
         while self.reopen_requests.try_recv().is_ok() {}
         self.frontend.current.set_starting();
+        activity::set(State::Starting, "it reads its data");
 
         let loaded = match self.load().await {
             Ok(Some(loaded)) => loaded,
@@ -176,6 +187,7 @@ impl<'a> Supervisor<'a> {
         }
 
         let member = Member::open(self.config, &self.bootstrap, &self.surroundings, loaded)?;
+        self.runs.get_or_insert_with(|| Runs::begin(&self.config.data_dir));
         self.frontend.metrics.server.snapshot_apply_in_progress_total.set(0);
         let refresh_gauges = gauges::refresher(&member, self.frontend.metrics.clone());
         self.frontend.current.set(member.handle.clone(), refresh_gauges.clone(), member.peer_service());
@@ -222,6 +234,7 @@ impl<'a> Supervisor<'a> {
             if !was_running {
                 return Err(error.context(cause));
             }
+            activity::set(State::WaitsForSpace, cause.clone());
             if !std::mem::replace(&mut has_waited, true) {
                 tracing::error!(error = format!("{error:#}"), "{cause}: the member waits for space to start");
             }
@@ -234,6 +247,7 @@ impl<'a> Supervisor<'a> {
     /// Asks the peers whether this member may take part with the data that it has. Returns `None` if it may.
     async fn consult_peers(&mut self, loaded: &Loaded) -> Result<Option<End>> {
         recover::record_force_flag(self.config)?;
+        activity::set(State::Starting, "it asks the other members whether it may take part with its data");
 
         let current = &self.frontend.current;
         let identity = &self.bootstrap.identity;
@@ -312,6 +326,7 @@ impl<'a> Supervisor<'a> {
             task.abort();
         }
         member.end_streams();
+        activity::set(State::Starting, "it closes its data");
 
         self.signals.set_awaited("the calls of clients");
         match after_stop {

@@ -1,6 +1,7 @@
-//! What an operator sees of a takeover: one sentence, in the log and in the responses to health probes.
+//! What an operator sees of a takeover: one sentence, in the log, the member's report and the health probes.
 
 use super::limits::{POLL_INTERVAL, REPEAT_INTERVAL};
+use crate::telemetry::activity;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -9,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
 use http::StatusCode;
+use mechi_report::State;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn set(&self, state: String) {
+        activity::set(State::Takeover, state.clone());
         *self.state.lock() = state;
     }
 
@@ -51,10 +54,12 @@ impl Report {
         routes.layer(from_fn(move |request: Request, next: Next| report.clone().answer(request, next)))
     }
 
-    /// Serves only health probes and metrics, and puts the state into each response that says "unavailable".
+    /// Serves only health probes, metrics and the report, and puts the state into each response that says
+    /// "unavailable".
     async fn answer(self, request: Request, next: Next) -> Response {
         let route = request.uri().path().split('/').nth(1).unwrap_or_default().to_owned();
-        if !["health", "livez", "readyz", "metrics"].contains(&route.as_str()) {
+        let is_probe = ["health", "livez", "readyz", "metrics"].contains(&route.as_str());
+        if !is_probe && request.uri().path() != mechi_report::PATH {
             // Close the connection, by means of a failing body. After any HTTP response, even an error, a client of the
             // JSON gateway would keep using this endpoint.
             return Body::from_stream(stream::iter([Err::<Bytes, _>(io::Error::other("not served"))])).into_response();

@@ -61,11 +61,21 @@ impl Address {
         String::from_utf8_lossy(&self.parts(caller).concat()).into_owned()
     }
 
+    /// The name of its client, which lacks the port.
+    pub fn client_name(&self, caller: &Caller) -> String {
+        String::from_utf8_lossy(&self.parts(caller)[..3].concat()).into_owned()
+    }
+
+    /// The address without the port.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
     /// The pieces of `user@host:port`: the user, the `@`, the host and the port. The first two may be empty.
     fn parts<'a>(&'a self, caller: &'a Caller) -> [&'a [u8]; 4] {
         let user: &str = match caller {
             Caller::User { name, .. } | Caller::Remote { name, .. } => name,
-            Caller::Anonymous | Caller::Member => &self.certificate_name,
+            Caller::Anonymous | Caller::Certified { .. } | Caller::Member => &self.certificate_name,
         };
         [user, if user.is_empty() { "" } else { "@" }, &self.host, &self.port].map(str::as_bytes)
     }
@@ -82,6 +92,11 @@ pub struct Folders {
 }
 
 impl Folders {
+    /// The deeper of the folders; empty if there is none.
+    pub fn path(&self) -> &[u8] {
+        &self.path
+    }
+
     /// Finds the folders; a request without a key, or whose key has no slash, has none.
     #[inline(never)]
     pub fn of(request: &impl Accesses) -> Self {

@@ -6,7 +6,7 @@
 //! score is used up. So a name that outweighs the rest of its bucket keeps its slot. An entry counts only the load
 //! since it got its slot, so its figures are lower bounds.
 
-use crate::limits::{LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX, SKETCH_SLOTS_MAX};
+use crate::limits::{LOAD_KEY_BYTES_MAX, LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX, SKETCH_SLOTS_MAX};
 use bytes::Bytes;
 use mechi_proto::mechi::v1::Load;
 use std::cmp::Reverse;
@@ -141,9 +141,12 @@ impl Default for Sketch {
 }
 
 impl Sketch {
-    /// Counts a change of `key`.
+    /// Counts a change of `key`. A key keeps more of its name than a client does, so that a reader can look it up.
     pub fn count(&mut self, key: &[u8]) {
-        self.add(hash(0, key), &[key], Cost { requests: 1, ..Cost::default() });
+        let entry = self.add(hash(0, key), &[key], Cost { requests: 1, ..Cost::default() });
+        if let Some(entry) = entry.filter(|entry| entry.name.len() < key.len().min(LOAD_KEY_BYTES_MAX)) {
+            entry.name = key[..key.len().min(LOAD_KEY_BYTES_MAX)].to_vec();
+        }
     }
 
     /// Adds `cost` to the entry of a name, which is the concatenation of `parts`. Returns `None` if the name gets no

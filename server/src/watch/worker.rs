@@ -6,7 +6,9 @@ use crate::admission::pool::POOL;
 use crate::failpoint::failpoint;
 use crate::limits::{COPY_BYTES_MAX, LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX};
 use crate::read::{View, Views};
+use crate::telemetry::troubles::{self, Kind};
 use bytes::Bytes;
+use mechi_core::auth::Caller;
 use mechi_core::outcome::Fatal;
 use mechi_core::types::MonoMillis;
 use mechi_core::watch::{Header, Input, Load, Out, StreamId, WatchHub};
@@ -246,6 +248,10 @@ impl Worker {
             let cost = message.cost();
             let pinned = message.fragments.and_then(|fragments| Some((fragments, self.pinned.pop_front()?)));
             let Some(open) = self.streams.get(&stream) else { continue };
+            if message.is_compacted {
+                let client = open.link.address.client_name(&Caller::Anonymous);
+                troubles::note(Kind::Compacted, &client, &"a watch was canceled, since its next revision is compacted");
+            }
 
             let mut message = self.charge(&open.link, message.pieces, cost, &mut shared_pieces);
             if let Some((fragments, view)) = pinned {

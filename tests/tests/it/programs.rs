@@ -42,6 +42,7 @@ pytest! {
     flags: "test_flags.py",
     gateway: "test_gateway.py",
     inspect: "test_inspect.py",
+    page: "test_page.py",
     package: "test_package.py",
     python: "test_python.py",
     quota: "test_quota.py",

@@ -1,6 +1,6 @@
 //! Prints stored values as YAML, for `get --decode`.
 
-use crate::quoting::escaped;
+use crate::quoting::{self, escaped};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mechi_text::quote::quote;
@@ -21,8 +21,13 @@ pub(crate) fn yaml(stored: &[u8]) -> String {
             Err(why) => as_binary(stored, &why),
         };
     }
-    if let Ok(json @ (Value::Object(_) | Value::Array(_))) = serde_json::from_slice::<Value>(value) {
-        return emit(json);
+    if let Some(json) = structure(value) {
+        // JSON is YAML too.
+        return if has_exact_numbers(value) {
+            emit(json)
+        } else {
+            quoting::json(String::from_utf8_lossy(value).replace(['\r', '\t'], " ").trim())
+        };
     }
     match str::from_utf8(value) {
         Ok(text) => emit(text.into()),
@@ -30,13 +35,34 @@ pub(crate) fn yaml(stored: &[u8]) -> String {
     }
 }
 
-/// A value for people to read: plain text as it is, and anything else, including JSON, as YAML.
+/// A value for people to read: a JSON object as YAML if that changes no number, other text as it is, and the rest as
+/// [`yaml`] has it.
 pub(crate) fn text(value: &[u8]) -> String {
-    let is_structured = mechi_kubernetes::stored::is_encoded(value) || value.trim_ascii_start().starts_with(b"{");
+    let is_object = || structure(value).is_some_and(|json| json.is_object()) && has_exact_numbers(value);
     match str::from_utf8(value) {
-        Ok(plain) if !is_structured => plain.to_owned(),
+        Ok(plain) if !mechi_kubernetes::stored::is_encoded(value) && !is_object() => plain.to_owned(),
         _ => yaml(value),
     }
+}
+
+/// The value as a JSON object or array, if it is one.
+fn structure(value: &[u8]) -> Option<Value> {
+    serde_json::from_slice(value).ok().filter(|json: &Value| json.is_object() || json.is_array())
+}
+
+/// Whether each number in valid JSON is printed as it is written. A parsed number has only 64 bits.
+fn has_exact_numbers(json: &[u8]) -> bool {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let is_separator = |byte: &u8| {
+        let was_escaped = std::mem::replace(&mut is_escaped, false);
+        is_escaped = *byte == b'\\' && !was_escaped;
+        is_in_string ^= *byte == b'"' && !was_escaped;
+        is_in_string || !(byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
+    };
+
+    let is_exact =
+        |word: &[u8]| serde_json::from_slice::<Value>(word).is_ok_and(|it| it.to_string().as_bytes() == word);
+    json.split(is_separator).filter(|word| !word.is_empty()).all(is_exact)
 }
 
 /// A value in base64, after a comment that says why it was not decoded.
@@ -78,4 +104,20 @@ fn verbatim(text: String) -> Yaml<'static> {
 /// strings for booleans, numbers or dates than YAML 1.2 does.
 fn is_ambiguous(text: &str) -> bool {
     matches!(text, "y" | "Y" | "n" | "N") || text.starts_with(|first: char| first.is_ascii_digit() || first == '+')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_that_yaml_would_change_is_shown_as_it_is_stored() {
+        for stored in
+            [r#"{"a":123456789012345678901}"#, r#"{"a":[0.10000000000000000001]}"#, "{{ a }}\n\"b\"", "{\"a\":"]
+        {
+            assert_eq!(text(stored.as_bytes()), stored);
+        }
+        assert_eq!(yaml(br#"{"a":123456789012345678901}"#), r#"{"a":123456789012345678901}"#);
+        assert_eq!(text(br#"{"a\" 1.50":[true,-1.5],"b\\":2}"#).lines().count(), 4);
+    }
 }

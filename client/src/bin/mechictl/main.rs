@@ -2,7 +2,8 @@
 //! like etcdctl.
 //!
 //! In reading order: `cli` (finds the command and parses its flags), `ignored` (refuses flags without effect),
-//! `commands` (send the requests), `printers` (format the responses), `go` (formats of Go's standard library).
+//! `commands` (send the requests), `printers` (format the responses), `go` (formats of Go's standard library). The
+//! commands that examine a cluster share `survey` (asks all members) and `finding` (what they conclude).
 
 #![cfg_attr(not(test), warn(clippy::needless_for_each, clippy::match_bool, clippy::too_many_lines))]
 
@@ -12,11 +13,11 @@ mod commands;
 mod decode;
 mod exit;
 mod failures;
+mod finding;
 mod go;
 mod ignored;
 mod limits;
 mod log;
-mod metrics;
 mod output;
 mod password;
 mod printers;
@@ -26,6 +27,7 @@ mod recipes;
 mod secret;
 mod session;
 mod style;
+mod survey;
 
 use crate::call::Call;
 use crate::cli::command::Action;

@@ -30,6 +30,12 @@ pub enum Caller<N = Arc<str>> {
     /// A client that has not proved its identity. While authentication is disabled, that is every client.
     #[default]
     Anonymous,
+    /// An anonymous client whose certificate has this name. It has no rights by it, but is recorded as the author of
+    /// its changes.
+    Certified {
+        /// The certificate's common name.
+        name: N,
+    },
     /// A client that has proved to be this user.
     User {
         /// The user's name.
@@ -55,6 +61,7 @@ impl Caller {
     pub fn as_ref(&self) -> Caller<&str> {
         match self {
             Self::Anonymous => Caller::Anonymous,
+            Self::Certified { name } => Caller::Certified { name },
             Self::User { name, revision } => Caller::User { name, revision: *revision },
             Self::Remote { name, revision } => Caller::Remote { name, revision: *revision },
             Self::Member => Caller::Member,
@@ -65,6 +72,8 @@ impl Caller {
     pub fn sign(&self, command: &mut Command) {
         match self {
             Self::Anonymous => {}
+            // Without an auth revision, the command stays anonymous for the check of permissions.
+            Self::Certified { name } => command.user = name.as_ref().to_owned(),
             Self::User { name, revision } | Self::Remote { name, revision } => {
                 command.user = name.as_ref().to_owned();
                 command.auth_revision = *revision;
@@ -106,7 +115,7 @@ pub fn permit(auth: &Auth, leases: &Leases, caller: Caller<&str>, request: &impl
 fn permit_while_disabled(caller: Caller<&str>) -> Result<(), Error> {
     match caller {
         Caller::Remote { .. } => Err(Error::LocalClientsOnly),
-        Caller::Anonymous | Caller::User { .. } | Caller::Member => Ok(()),
+        Caller::Anonymous | Caller::Certified { .. } | Caller::User { .. } | Caller::Member => Ok(()),
     }
 }
 

@@ -91,7 +91,7 @@ impl Auth {
     ) -> Result<(), Error> {
         let proof = match caller {
             Caller::Member => return Ok(()),
-            Caller::Anonymous => return Err(Error::UserEmpty),
+            Caller::Anonymous | Caller::Certified { .. } => return Err(Error::UserEmpty),
             Caller::User { name, revision } | Caller::Remote { name, revision } => Proof { name, revision },
         };
 
@@ -132,7 +132,7 @@ impl Auth {
 
         match caller {
             Caller::Member => Ok(()),
-            Caller::Anonymous => Err(Error::UserEmpty),
+            Caller::Anonymous | Caller::Certified { .. } => Err(Error::UserEmpty),
             Caller::User { name, revision } | Caller::Remote { name, revision } => {
                 let user = self.proven_user(Proof { name, revision })?;
                 require(user.rights.permit_keys(Mode::Read, keys))

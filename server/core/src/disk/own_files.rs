@@ -37,7 +37,7 @@ pub enum Folder {
 }
 
 /// The files of `member/`.
-const MEMBER_FILES: [&str; 13] = [
+const MEMBER_FILES: [&str; 14] = [
     "identity",
     "founders",
     "advertised",
@@ -51,6 +51,7 @@ const MEMBER_FILES: [&str; 13] = [
     "pair",
     "member-tag",
     "unsynced",
+    "runs",
 ];
 
 /// The files of a database, beside its generations.

@@ -303,7 +303,7 @@ impl WatchHub {
         let response = pb::WatchResponse { header, watch_id: watcher.watch_id, ..Default::default() };
         let filter = Filter { prev_kv: watcher.filter.prev_kv && with_previous, ..watcher.filter.clone() };
         let fragments = Fragments::new(response, filter, revision, self.config.fragment_bytes);
-        WatchMessage { pieces: Vec::new(), fragments: Some(Box::new(fragments)) }
+        WatchMessage { fragments: Some(Box::new(fragments)), ..WatchMessage::default() }
     }
 
     /// Sends events as one response, or as fragments if the response is too large and the watcher accepts fragments.

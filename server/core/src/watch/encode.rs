@@ -21,6 +21,8 @@ pub struct WatchMessage {
     pub pieces: Vec<Bytes>,
     /// The responses that the server must make and send in place of this one, which then has no pieces.
     pub fragments: Option<Box<Fragments>>,
+    /// Whether it cancels a watch whose next revision is compacted.
+    pub is_compacted: bool,
 }
 
 impl WatchMessage {

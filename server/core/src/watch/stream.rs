@@ -123,7 +123,8 @@ impl WatchHub {
         let mut pieces = Vec::with_capacity(1 + events.len());
         pieces.push(self.prefixes.encode(&response));
         pieces.extend_from_slice(events);
-        self.send_message(stream_id, WatchMessage { pieces, fragments: None }, events.len(), out);
+        let message = WatchMessage { pieces, fragments: None, is_compacted: response.compact_revision != 0 };
+        self.send_message(stream_id, message, events.len(), out);
     }
 
     /// Like [`WatchHub::send`], for a whole `message` with this number of events.

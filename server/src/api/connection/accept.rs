@@ -88,6 +88,7 @@ impl<S: Http2> Acceptor<S> {
     fn admit(&mut self, socket: Socket, remote: Option<SocketAddr>) {
         let Some(address_count) = self.listener.slots.count_address(remote) else {
             PROTOCOL_ERRORS.with_label_values(&["connection"]).inc();
+            self.dispatcher.refusals.note_locked_out(remote, &"it has too many connections");
             if self.over_share_log.may_log() {
                 let remote = remote.map(|remote| remote.to_string());
                 let address = self.listener.address();

@@ -39,7 +39,7 @@ pub(super) struct Dispatcher<S> {
     security: Security,
     join_routes: Router,
     greetings: Greetings,
-    refusals: Arc<Refusals>,
+    pub(super) refusals: Arc<Refusals>,
 }
 
 impl<S: Http2> Dispatcher<S> {
@@ -56,7 +56,7 @@ impl<S: Http2> Dispatcher<S> {
             security: listener.security().clone(),
             join_routes: listener.join_routes.clone(),
             greetings: listener.slots.greetings.clone(),
-            refusals: Arc::new(Refusals::new(listener.callers.name(), listener.address().to_owned())),
+            refusals: Arc::new(Refusals::new(listener.callers, listener.address().to_owned())),
         }
     }
 
@@ -85,7 +85,12 @@ impl<S: Http2> Dispatcher<S> {
                 () = self.security.revoked(&remote) => Err("its certificate was revoked".into()),
             },
             Ok(None) => Ok(()),
-            Err(error) => Err(error.into()),
+            Err(error) => {
+                if let Some(reason) = refusals::reason(&error) {
+                    self.refusals.note_locked_out(address, &reason);
+                }
+                Err(error.into())
+            }
         };
 
         let Err(error) = served else { return };

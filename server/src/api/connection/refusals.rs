@@ -4,6 +4,8 @@
 
 use crate::config::limits::{ACCEPT_LOG_PAUSE, REFUSAL_CHARS_MAX, REFUSALS_LOGGED_MAX};
 use crate::telemetry::metrics::process::PROTOCOL_ERRORS;
+use crate::telemetry::troubles::{self, Kind};
+use crate::traffic::Address;
 use parking_lot::Mutex;
 use std::error::Error;
 use std::fmt::Display;
@@ -25,14 +27,31 @@ pub enum Ended {
     Connection,
 }
 
+/// Who connects to a listener.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Callers {
+    #[default]
+    Clients,
+    Peers,
+}
+
+impl Callers {
+    /// The name that log lines use for these callers.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Clients => "client",
+            Self::Peers => "peer",
+        }
+    }
+}
+
 /// The refusals of one listener.
 ///
 /// Streams and connections have separate rate limits, so that a flood of refused streams from one client does not
 /// suppress the log line about another client's connection.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// `client` or `peer`.
-    callers: &'static str,
+    callers: Callers,
     /// The listener's address.
     listener: String,
     stream_window: Mutex<Window>,
@@ -40,8 +59,15 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    pub(super) fn new(callers: &'static str, listener: String) -> Self {
+    pub(super) fn new(callers: Callers, listener: String) -> Self {
         Self { callers, listener, ..Self::default() }
+    }
+
+    /// Notes in the member's report that a client could not connect. A peer reports its own failures.
+    pub(super) fn note_locked_out(&self, remote: Option<SocketAddr>, cause: &dyn Display) {
+        if self.callers == Callers::Clients {
+            troubles::note(Kind::Refused, Address::new(remote, None).host(), cause);
+        }
     }
 
     /// Counts a refusal, and logs it unless that would exceed the rate.
@@ -53,7 +79,7 @@ impl Refusals {
         PROTOCOL_ERRORS.with_label_values(&[kind]).inc();
         let Some(not_logged_before) = window.lock().admit_line(Instant::now()) else { return };
 
-        let Self { callers, listener, .. } = self;
+        let (callers, listener) = (self.callers.name(), &self.listener);
         let remote = remote.map(|remote| remote.to_string());
         let cause = cause.to_string().replace(INVALID_SNI, INVALID_SNI_ADVICE);
         let error = format!("{cause:.REFUSAL_CHARS_MAX$}");

@@ -21,6 +21,8 @@ pub struct Remote {
     pub is_joiner: bool,
     /// Whether it came over TLS.
     pub is_secure: bool,
+    /// Whether its calls come through the JSON gateway.
+    pub uses_gateway: bool,
     /// Its socket, if it came over TCP.
     pub socket: Option<Arc<pool::Socket>>,
     /// The log of refusals of the listener that accepted the connection.

@@ -2,6 +2,7 @@
 
 use super::bind;
 use super::handshake::Security;
+use super::refusals::Callers;
 use super::slots::Slots;
 use crate::admission::pool::POOL;
 use crate::config::SocketOptions;
@@ -37,23 +38,6 @@ pub struct Listener {
 enum ListeningSocket {
     Tcp(TcpListener),
     Unix(UnixListener),
-}
-
-/// Who connects to a listener.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Callers {
-    Clients,
-    Peers,
-}
-
-impl Callers {
-    /// The name that log lines use for these callers.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Clients => "client",
-            Self::Peers => "peer",
-        }
-    }
 }
 
 impl Listener {

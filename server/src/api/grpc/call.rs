@@ -20,7 +20,10 @@ use crate::api::grpc::slow_requests::{ResponseSummary, TimedRequest};
 use crate::api::grpc::status::{Code, Status};
 use crate::api::grpc::windowed_range;
 use crate::auth::Credentials;
+use crate::limits::TROUBLED_REQUEST_TIME;
 use crate::member::handle::{RangeReply, TxnReply};
+use crate::telemetry::metrics::grpc::Method;
+use crate::telemetry::troubles;
 use crate::traffic::{Cost, Folders};
 use bytes::Bytes;
 use futures_util::{FutureExt, TryFutureExt};
@@ -33,7 +36,10 @@ use mechi_proto::etcdserverpb::{RangeRequest, SnapshotRequest, TxnRequest, TxnRe
 use prost::Message;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The key that health checks read. They take "permission denied" for a success, and are not a client's work.
+const HEALTH_KEY: &str = "health";
 
 /// A call whose request has not been read yet.
 pub struct Call {
@@ -98,7 +104,8 @@ impl Call {
         H: FnOnce(Session, RangeRequest) -> F,
         F: Future<Output = Result<Prepared<RangeReply>, Status>> + Send + 'static,
     {
-        let Some((session, request, call)) = self.begin_unary::<RangeRequest>().await else { return };
+        let Some((session, request, mut call)) = self.begin_unary::<RangeRequest>().await else { return };
+        call.is_health_check = request.key == HEALTH_KEY;
 
         if request.range_end.is_empty() {
             call.finish_read(pin!(handler(session, request))).await;
@@ -160,7 +167,7 @@ impl Call {
         let Received { request, encoded, caller, credentials, deadline } = match received {
             Ok(received) => received,
             Err(failure) => {
-                self.responder.fail(failure);
+                fail_on_arrival(&self.origin, self.responder, failure);
                 return None;
             }
         };
@@ -181,6 +188,7 @@ impl Call {
             timed_request,
             caller,
             folders: Folders::of(&request),
+            is_health_check: false,
         };
         Some((session, request, call))
     }
@@ -194,7 +202,11 @@ impl Call {
     {
         let Self { server, headers, body, mut responder, origin } = self;
         let method = responder.method().cloned();
+        if method.as_deref().is_some_and(Method::is_for_applications) {
+            origin.note_use();
+        }
 
+        let connection = origin.clone();
         let start = async move {
             let metadata = Metadata::read(&headers, Instant::now).inspect_err(|status| origin.log_refusal(status))?;
             metadata.check(kind, &server.member)?;
@@ -221,9 +233,19 @@ impl Call {
                 // A new task sends the stream, so that the much larger future of this task is freed.
                 tokio::spawn(responder.send_stream(outflow, Some(interruption)));
             }
-            Err(failure) => responder.fail(failure),
+            Err(failure) => fail_on_arrival(&connection, responder, failure),
         }
     }
+}
+
+/// Ends a call that has failed before its user was known.
+fn fail_on_arrival(origin: &Origin, responder: Responder, failure: Failure) {
+    if let (Some(method), Failure::Status(status)) = (responder.method(), &failure)
+        && method.is_for_applications()
+    {
+        origin.note_failure(&Caller::Anonymous, &method.name(), status);
+    }
+    responder.fail(failure);
 }
 
 /// The request of a unary call, after it has passed the checks on arrival.
@@ -285,6 +307,7 @@ struct UnaryCall {
     caller: Caller,
     /// The key prefixes under which the traffic statistics record the call.
     folders: Folders,
+    is_health_check: bool,
 }
 
 impl UnaryCall {
@@ -304,6 +327,13 @@ impl UnaryCall {
             self.timed_request.log(method, took, summary);
         }
 
+        if method.is_for_applications() && !self.is_health_check {
+            self.origin.note_use();
+            if code != Code::Ok || took >= TROUBLED_REQUEST_TIME {
+                self.note_trouble(method, result.as_ref().err(), took);
+            }
+        }
+
         // Lock and election calls (`/v3lockpb`, `/v3electionpb`) mostly wait for other clients, so their duration does
         // not count as load.
         let is_lock_or_election = method.path().starts_with("/v3");
@@ -312,6 +342,22 @@ impl UnaryCall {
         self.server.member.traffic().record(&self.origin.traffic_address, &self.caller, &self.folders, cost);
 
         summary.bytes
+    }
+
+    #[cold]
+    fn note_trouble(&self, method: &Method, failure: Option<&Failure>, took: Duration) {
+        let call = match self.folders.path() {
+            [] => method.name().to_owned(),
+            folder => format!("{} in {}", method.name(), String::from_utf8_lossy(folder)),
+        };
+
+        if let Some(Failure::Status(status)) = failure {
+            self.origin.note_failure(&self.caller, &call, status);
+        }
+        if took >= TROUBLED_REQUEST_TIME {
+            let outcome = if failure.is_some() { "failed after" } else { "took" };
+            self.origin.note_trouble(troubles::Kind::Slow, &self.caller, &format_args!("{call} {outcome} {took:.1?}"));
+        }
     }
 
     /// Records the call, and sends its response. If that is slow to encode or must wait for room in the pool, a new

@@ -149,7 +149,8 @@ fn take_arrived(messages: &mut Messages, count_max: usize, cx: &mut Context<'_>)
 /// Renews a lease, and encodes the response.
 async fn respond(session: &Session, request: Received) -> Result<Bytes, End> {
     let request = request?;
-    let response = renew(session, request).await?;
+    let note = |status: &Status| session.origin.note_failure(&session.caller, &"LeaseKeepAlive", status);
+    let response = renew(session, request).await.inspect_err(note)?;
     Ok(frame::encode(&response)?)
 }
 

@@ -59,6 +59,7 @@ use crate::api::current_member::CurrentMember;
 use crate::auth::Credentials;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::grpc::{Calls, Client};
+use crate::telemetry::troubles;
 use axum::Router;
 use bytes::Bytes;
 use call::Call;
@@ -156,13 +157,17 @@ impl Http2 for Service {
                 return Ok(());
             }
 
-            tokio::select! {
+            let served = tokio::select! {
                 biased;
                 () = origin.too_many_abandoned() => Err("too many calls were left unfinished".into()),
                 served = origin.outbox.unless_shed(streams::serve(io, remote, open, limits, shutdown)) => served,
                 // The connection is dropped as if the process had ended, which every client library can deal with.
                 Ok(()) = stepped_out.wait_for(Option::is_some).map_ok(drop) => Ok(()),
+            };
+            if let Some(why) = origin.outbox.why_closed() {
+                origin.note_trouble(troubles::Kind::Refused, &Caller::Anonymous, &why);
             }
+            served
         }
     }
 }

@@ -7,15 +7,19 @@ use crate::api::grpc::limits::ABANDONED_CALLS_MAX;
 use crate::api::grpc::status::Status;
 use crate::auth::Credentials;
 use crate::auth::certified::CertifiedName;
+use crate::limits::CERTIFICATE_NAME_CHARS_MAX;
+use crate::telemetry::clients::{CLIENTS, Connected};
+use crate::telemetry::troubles::{self, Kind};
 use crate::traffic::Address;
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use mechi_core::auth::Caller;
 use parking_lot::Mutex;
+use std::fmt::Display;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 /// The connection from which a call comes.
@@ -27,6 +31,10 @@ pub struct Origin {
     /// The connection's share of the pool.
     pub outbox: Arc<Outbox>,
     remote: Remote,
+    /// The author of the changes that come without a user.
+    anonymous_author: Caller,
+    /// Set at the first call of an application.
+    connected: OnceLock<Connected>,
     /// The most recent credentials that included a token. They are cached, so that a repeated token is hashed only
     /// once.
     last_credentials: Mutex<Arc<Credentials>>,
@@ -48,7 +56,10 @@ impl Origin {
     pub fn new(remote: Remote, scheduler: Arc<Scheduler>) -> Self {
         let anonymous_queues = scheduler.queues(anonymous_identity(&remote));
         let certified_name = remote.name.as_ref().map(|CertifiedName(name)| name.clone());
+        let anonymous_author = certified_name.clone().map_or(Caller::Anonymous, |name| Caller::Certified { name });
         Self {
+            anonymous_author,
+            connected: OnceLock::new(),
             address: remote.address,
             traffic_address: Arc::new(Address::new(remote.address, certified_name)),
             outbox: pool::POOL.outbox_of(remote.socket.clone()),
@@ -59,6 +70,38 @@ impl Origin {
             anonymous_queues,
             abandoned_calls: AtomicUsize::new(0),
             connection_waker: AtomicWaker::new(),
+        }
+    }
+
+    /// The author of a change by `caller`. Without a user, that is the name in the connection's certificate.
+    pub fn author<'a>(&'a self, caller: &'a Caller) -> &'a Caller {
+        if matches!(caller, Caller::Anonymous) { &self.anonymous_author } else { caller }
+    }
+
+    /// Notes that an application uses this connection.
+    pub fn note_use(&self) {
+        self.connected.get_or_init(|| {
+            let name = self.remote.name.as_ref().map_or("", |CertifiedName(name)| name);
+            CLIENTS.connect(mechi_report::Client {
+                name: format!("{name:.CERTIFICATE_NAME_CHARS_MAX$}"),
+                host: self.traffic_address.host().to_owned(),
+                has_certificate: !self.remote.chain.is_empty(),
+                is_secure: self.remote.is_secure,
+                uses_gateway: self.remote.uses_gateway,
+                has_role: false,
+            })
+        });
+    }
+
+    /// Notes a trouble of this connection's client.
+    pub fn note_trouble(&self, kind: Kind, caller: &Caller, detail: &dyn Display) {
+        troubles::note(kind, &self.traffic_address.client_name(caller), detail);
+    }
+
+    /// Notes the trouble that `status` shows, if any. `call` says what has failed.
+    pub fn note_failure(&self, caller: &Caller, call: &dyn Display, status: &Status) {
+        if let Some(kind) = status.trouble() {
+            self.note_trouble(kind, caller, &format_args!("{call}: {status}"));
         }
     }
 

@@ -1,5 +1,7 @@
 //! What all calls share: the running member, and the flags that concern the services.
 
+use crate::auth::Credentials;
+use crate::limits::REPORT_WAIT_MAX;
 use crate::member::handle::MemberHandle;
 use crate::telemetry::traces::Traces;
 use mechi_core::auth::Caller;
@@ -7,6 +9,7 @@ use mechi_core::auth::access::Checked;
 use mechi_core::command::RequestLimits;
 use mechi_core::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use mechi_core::outcome::Error;
+use mechi_proto::mechi::v1::{InspectRequest, LoadRequest, inspect_request::Topic};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -21,6 +24,17 @@ pub struct Server {
 }
 
 impl Server {
+    /// Whether a caller may see the names of clients: if it could ask for their load.
+    pub async fn may_see_clients(&self, credentials: &Credentials, address: Option<SocketAddr>) -> bool {
+        // An unknown token makes the member wait for a quorum.
+        let Ok(Ok(caller)) = tokio::time::timeout(REPORT_WAIT_MAX, self.member.identify(credentials)).await else {
+            return false;
+        };
+
+        let load = InspectRequest { topic: Some(Topic::Load(LoadRequest {})) };
+        self.admit(address, caller, Checked::WithData).and_then(|caller| self.member.permit(&caller, &load)).is_ok()
+    }
+
     /// Checks that the client at `address` may be served, and returns the caller on whose behalf its request runs.
     ///
     /// With [`Options::requires_authentication`], a client on another machine must be authenticated as a user, unless

@@ -54,7 +54,7 @@ impl Session {
         // if its comparisons choose the removed branch.
         let member = &self.server.member;
         let removed = member.remove_refused_branch(&self.caller, &mut request);
-        let response = member.propose(&self.caller, request).await?;
+        let response = member.propose(self.origin.author(&self.caller), request).await?;
         match removed {
             Some(removed) if removed.was_chosen(&response) => Err(member.refuse_by_rule(removed.refusal).into()),
             _ => Ok(response),

@@ -7,6 +7,7 @@
 use crate::admission::fair_queue::{Overload, RETRY_AFTER};
 use crate::admission::request_budget::Abandoned;
 use crate::api::grpc::limits::RESPONSE_BYTES_MAX;
+use crate::telemetry::troubles::Kind;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use mechi_core::outcome::{self, Error};
 use std::fmt;
@@ -20,12 +21,23 @@ pub struct Status {
     grpc: tonic::Status,
     /// The HTTP status of the response: 200, unless the request is not a well-formed gRPC call.
     http: StatusCode,
+    /// The trouble of the client that it shows, if any.
+    trouble: Option<Kind>,
 }
 
 impl Status {
     /// A status with any text.
     pub fn new(code: Code, text: impl Into<String>) -> Self {
-        Self { grpc: tonic::Status::new(code, text), http: StatusCode::OK }
+        Self { grpc: tonic::Status::new(code, text), http: StatusCode::OK, trouble: None }
+    }
+
+    fn showing(self, trouble: Kind) -> Self {
+        Self { trouble: Some(trouble), ..self }
+    }
+
+    /// The trouble of the client that this status shows, if any.
+    pub fn trouble(&self) -> Option<Kind> {
+        self.trouble
     }
 
     /// The gRPC code.
@@ -88,6 +100,7 @@ impl Status {
     /// The length in a request's prefix exceeds the limit.
     pub fn message_too_large(bytes: u64, max: u64) -> Self {
         Self::new(Code::ResourceExhausted, format!("grpc: received message larger than max ({bytes} vs. {max})"))
+            .showing(Kind::TooLarge)
     }
 
     /// The response is larger than gRPC's clients accept.
@@ -224,8 +237,27 @@ pub fn ok_trailers() -> HeaderMap {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        Self::new(code(&error), error.to_string())
+        Self { trouble: trouble(&error), ..Self::new(code(&error), error.to_string()) }
     }
+}
+
+/// The trouble of a client that gets `error`. Errors that come from the cluster's state, such as a lack of space or of
+/// a leader, are none: the report has that state.
+fn trouble(error: &Error) -> Option<Kind> {
+    Some(match error {
+        Error::UserEmpty
+        | Error::PermissionDenied
+        | Error::AuthFailed
+        | Error::NoPasswordUser
+        | Error::LocalClientsOnly => Kind::Denied,
+        Error::InvalidAuthToken | Error::AuthOldRevision => Kind::Token,
+        Error::RequestTooLarge | Error::TooManyOps => Kind::TooLarge,
+        Error::TooManyRequests => Kind::Overloaded,
+        Error::Compacted => Kind::Compacted,
+        Error::FutureRevision => Kind::FutureRevision,
+        Error::LeaseNotFound => Kind::LostLease,
+        _ => return None,
+    })
 }
 
 /// Clients recognise an overload by etcd's exact text, so the limit and the retry time go into the status's details
@@ -236,7 +268,8 @@ impl From<Overload> for Status {
         details.add_quota_failure_violation(identity, limit);
 
         let text = Error::TooManyRequests.to_string();
-        Self { grpc: tonic::Status::with_error_details(Code::ResourceExhausted, text, details), http: StatusCode::OK }
+        let grpc = tonic::Status::with_error_details(Code::ResourceExhausted, text, details);
+        Self { grpc, http: StatusCode::OK, trouble: Some(Kind::Overloaded) }
     }
 }
 

@@ -31,9 +31,7 @@ pub(super) fn peer_routes() -> Router<Shared> {
 }
 
 async fn metrics(State(shared): State<Shared>) -> Response {
-    (shared.refresh)();
-    let status = (shared.member.status)();
-    let text = shared.metrics.render(&status);
+    let text = shared.render_metrics();
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 

@@ -1,5 +1,6 @@
 //! What the HTTP handlers work with.
 
+use crate::auth::Credentials;
 use crate::config::{Allowed, Config};
 use crate::member::peer_info::{ClusterInfo, Progress};
 use crate::telemetry::metrics::Metrics;
@@ -7,6 +8,8 @@ use crate::telemetry::status::Status;
 use futures_util::future::BoxFuture;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb as pb;
+use mechi_report::Report;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// The state that all handlers share.
@@ -14,12 +17,14 @@ use std::sync::Arc;
 pub struct Shared {
     pub(super) member: Member,
     pub(super) metrics: Arc<Metrics>,
+    /// `--name`.
+    pub(super) name: String,
     /// `--cors`.
     pub(super) cors: Allowed,
     /// `--host-whitelist`.
     pub(super) host_whitelist: Allowed,
     /// Updates the gauges.
-    pub(super) refresh: Arc<dyn Fn() + Send + Sync>,
+    refresh: Arc<dyn Fn() + Send + Sync>,
 }
 
 impl Shared {
@@ -28,6 +33,7 @@ impl Shared {
         Self {
             member,
             metrics,
+            name: config.name.clone(),
             cors: config.cors.clone(),
             host_whitelist: config.host_whitelist.clone(),
             refresh: Arc::new(|| ()),
@@ -38,6 +44,20 @@ impl Shared {
     pub fn refreshed_by(self, refresh: Arc<dyn Fn() + Send + Sync>) -> Self {
         Self { refresh, ..self }
     }
+
+    /// The present metrics, in Prometheus' text format.
+    pub(super) fn render_metrics(&self) -> Vec<u8> {
+        (self.refresh)();
+        self.metrics.render(&(self.member.status)())
+    }
+}
+
+/// Who asks for the report.
+pub struct Asker {
+    /// Its token or certificate.
+    pub credentials: Credentials,
+    /// Its address, if it came over TCP.
+    pub address: Option<SocketAddr>,
 }
 
 /// The local member's interface for the HTTP handlers. It consists of functions, so that a test needs no member.
@@ -55,6 +75,8 @@ pub struct Member {
     pub members: Arc<dyn Fn() -> Result<Vec<pb::Member>, Error> + Send + Sync>,
     /// Returns the information about the cluster that peers request. Fails while it is not known.
     pub cluster: Arc<dyn Fn() -> Result<ClusterInfo, Error> + Send + Sync>,
+    /// Returns what the member itself adds to the report, and whether the asker may see names.
+    pub report: Arc<dyn Fn(Option<Asker>) -> BoxFuture<'static, Report> + Send + Sync>,
     /// Returns the replication progress of the member with this id. Only the leader knows it.
     pub reached: Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Progress, Error>> + Send + Sync>,
 }

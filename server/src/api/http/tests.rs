@@ -37,6 +37,7 @@ impl From<Fake> for Member {
             is_starting: Arc::new(|| false),
             serves_clients: Arc::new(|| true),
             cluster: Arc::new(|| Ok(ClusterInfo { cluster_id: 9, ..ClusterInfo::default() })),
+            report: Arc::new(|_| Box::pin(async { mechi_report::Report::default() })),
             reached: Arc::new(|_| Box::pin(async { Err(Error::NotLeader) })),
         }
     }

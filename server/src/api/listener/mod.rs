@@ -5,6 +5,7 @@
 //! afterwards.
 
 mod file_descriptors;
+mod held;
 mod unserved;
 
 use crate::admission::request_budget;
@@ -17,6 +18,7 @@ use crate::limits::PEER_STREAMS_MAX;
 use crate::tls::{Sides, Tls};
 use axum::Router;
 use file_descriptors::Shares;
+use held::Held;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -41,6 +43,10 @@ pub struct Listeners {
     peer_group: Group,
     /// The served listeners that [`Self::close_clients`] closes.
     client_group: Group,
+    /// The clients in that group wait until this is cancelled.
+    client_release: CancellationToken,
+    /// What is logged at that moment: each listener's kind of traffic, its address, and its security.
+    held_listeners: Vec<(&'static str, String, &'static str)>,
 }
 
 impl Listeners {
@@ -69,6 +75,8 @@ impl Listeners {
             peers,
             peer_group: Group::new(),
             client_group: Group::new(),
+            client_release: CancellationToken::new(),
+            held_listeners: Vec::new(),
         })
     }
 
@@ -118,31 +126,40 @@ impl Listeners {
         }
     }
 
-    /// Serves clients. A second call has no effect.
+    /// Accepts clients, and serves them the member's report. All else waits for [`Self::serve_clients`].
     ///
     /// `grpc` answers every gRPC call, unknown methods included.
-    pub fn serve_clients<S: Http2>(&mut self, shared: &Shared, gateway: &Router, grpc: S) {
+    pub fn hold_clients<S: Http2>(&mut self, shared: &Shared, gateway: &Router, grpc: S) {
+        let (release, shutdown) = (self.client_release.clone(), self.client_group.shutdown.subscribe());
+        let grpc = Held { service: grpc, release: release.clone() };
         let router_for = |listener: &Listener| {
-            failpoint::with_routes(client_router(shared.clone(), gateway.clone()), listener.address())
+            let routes = failpoint::with_routes(client_router(shared.clone(), gateway.clone()), listener.address());
+            held::routes(routes, release.clone(), shutdown.clone())
         };
 
         // If HTTP has listeners of its own, the client URLs serve only gRPC.
         let also_serves_http = self.client_http.is_empty();
         for listener in std::mem::take(&mut self.clients) {
             let traffic = if also_serves_http { "grpc+http" } else { "grpc" };
-            let address = listener.address();
-            tracing::info!(traffic, address, "serving client traffic {}", security_adverb(&listener));
+            self.held_listeners.push((traffic, listener.address().to_owned(), security_adverb(&listener)));
 
             let http = if also_serves_http { Some(router_for(&listener)) } else { None };
             self.client_group.serve(listener, Handlers { http, http2: Some(grpc.clone()) }, self.limits);
         }
 
         for listener in std::mem::take(&mut self.client_http) {
-            let address = listener.address();
-            tracing::info!(traffic = "http", address, "serving client traffic {}", security_adverb(&listener));
+            self.held_listeners.push(("http", listener.address().to_owned(), security_adverb(&listener)));
 
             let router = router_for(&listener);
             self.client_group.serve(listener, http_only(router), self.limits);
+        }
+    }
+
+    /// Serves the clients that [`Self::hold_clients`] accepts. A second call has no effect.
+    pub fn serve_clients(&mut self) {
+        self.client_release.cancel();
+        for (traffic, address, security) in self.held_listeners.drain(..) {
+            tracing::info!(traffic, address, "serving client traffic {security}");
         }
     }
 

@@ -107,6 +107,10 @@ const TIMED: &[(&str, &str)] = &[
 ];
 const RANGE: &str = "Range";
 
+/// The methods with which applications do their work. Their failures are troubles, unlike those of an operator's calls.
+const APPLICATIONS: [&str; 9] =
+    ["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Watch", "LeaseGrant", "LeaseKeepAlive", "Authenticate"];
+
 /// The counters of all methods; cheap to clone.
 #[derive(Clone)]
 pub struct Calls(Arc<Inner>);
@@ -130,6 +134,7 @@ impl std::fmt::Debug for Calls {
 pub struct Method {
     path: String,
     is_stream: bool,
+    is_for_applications: bool,
     slow_after: Duration,
     timed: Option<Timed>,
     started: IntCounter,
@@ -178,6 +183,16 @@ impl Method {
     /// `/package.Service/Method`.
     pub fn path(&self) -> &str {
         &self.path
+    }
+
+    /// The last part of its path.
+    pub fn name(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// Whether applications do their work with it.
+    pub fn is_for_applications(&self) -> bool {
+        self.is_for_applications
     }
 
     /// Whether a unary request with this duration must be logged as slow.
@@ -265,6 +280,7 @@ impl Families {
 
         Method {
             is_stream: kind != UNARY,
+            is_for_applications: service.starts_with("etcdserverpb.") && APPLICATIONS.contains(&name),
             slow_after,
             timed: Timed::new(&path, &server.request_duration_seconds),
             started: self.started.with_label_values(&labels),

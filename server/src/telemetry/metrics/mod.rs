@@ -80,6 +80,7 @@ impl Metrics {
     /// Sets the metrics that never change: versions, the member's id, and the feature gates.
     fn set_constants(&self, config: &Config) {
         self.server.version.with_label_values(&[ETCD_VERSION]).set(1);
+        self.mechi.auto_compaction_enabled.set(i64::from(config.auto_compaction.is_some()));
         self.server.go_version.with_label_values(&["none"]).set(1);
         self.mechi.build_info.with_label_values(&[Build::get().version, Build::get().commit]).set(1);
         // As in etcd, this label contains only the major and the minor version.

@@ -165,6 +165,8 @@ metrics! {
             Gauge::new("mechi_clock_seconds", "Unix time at the scrape, by the member's clock.").expect(WELL_FORMED);
         disk_full: IntGauge = gauge("mechi_disk_full", "1 while the member refuses growth because its disk is full.");
         disk_lacking_bytes: IntGaugeVec = gauges("mechi_disk_lacking_bytes", "Bytes of disk that the member needs to accept growth again.", &["cause"]);
+        auto_compaction_enabled: IntGauge = gauge("mechi_auto_compaction_enabled", "1 if this member has --auto-compaction-retention.");
+        memory_used_ratio: Gauge = Gauge::new("mechi_memory_used_ratio", "Memory that cannot be reclaimed, as a part of the container's or the machine's.").expect(WELL_FORMED);
         stepped_out: IntGauge = gauge("mechi_stepped_out", "1 while the member turns clients away because it cannot keep up.");
         build_info: IntGaugeVec = gauges("mechi_build_info", "1, with Mechi's version and commit.", &["version", "commit"]);
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
@@ -199,8 +201,8 @@ metrics! {
         memory_bytes: IntGaugeVec = gauges("mechi_memory_bytes", "Resident memory by use.", &["part"]);
         cold_keys: IntGauge = gauge("mechi_cold_keys", "Keys whose newest value is only in the database.");
         prefix_quota_used_ratio: GaugeVec = GaugeVec::new(
-            Opts::new("mechi_prefix_quota_used_ratio", "Use of a quota rule's fullest folder, as a part of its limit."),
-            &["rule", "mode"],
+            Opts::new("mechi_prefix_quota_used_ratio", "Use of a quota rule's fullest folder, as a part of its limit. It is named from 0.8."),
+            &["rule", "mode", "folder"],
         ).expect(WELL_FORMED);
         prefix_quota_refusals_total: IntCounterVec = counters(
             "mechi_prefix_quota_refusals_total",

@@ -55,7 +55,9 @@ impl Process {
             counter
         };
 
-        registry.register(Box::new(PROTOCOL_ERRORS.clone())).expect("the name is unique");
+        for counters in [&PROTOCOL_ERRORS, &crate::telemetry::troubles::TOTAL] {
+            registry.register(Box::new(IntCounterVec::clone(counters))).expect("the name is unique");
+        }
         Self {
             resident: gauge("process_resident_memory_bytes", "Resident memory size in bytes."),
             virtual_size: gauge("process_virtual_memory_bytes", "Virtual memory size in bytes."),

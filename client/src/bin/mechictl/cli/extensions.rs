@@ -76,8 +76,9 @@ pub(super) static DOCTOR: Command = Command::new(
 )
 .long(
     "
-Checks connections, certificates, members, the quorum, alarms, space, disks, clocks and backups. It changes nothing, and
-works without a quorum. It asks --endpoints and the members' client URLs, and ends within --command-timeout.
+Checks connections, certificates, the members and their last hour, failing clients, space, disks, clocks and backups.
+It changes nothing, and works without a quorum. It asks --endpoints and the members' client URLs, and ends within
+--command-timeout.
 The most urgent finding comes first. The exit code is 0 if there is none.
 
 $ mechictl doctor

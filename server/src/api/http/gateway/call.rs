@@ -180,7 +180,8 @@ fn end_at_request_error(responses: Responses, errors: mpsc::Receiver<Status>) ->
 }
 
 /// Spawns a task that serves the server's end of the in-memory connection. Dropping the result aborts the task.
-fn spawn_server(gateway: Gateway, remote: Remote, pipe: DuplexStream) -> JoinSet<Result<(), connection::Error>> {
+fn spawn_server(gateway: Gateway, mut remote: Remote, pipe: DuplexStream) -> JoinSet<Result<(), connection::Error>> {
+    remote.uses_gateway = true;
     let mut server = JoinSet::new();
     server.spawn(async move {
         let no_shutdown = watch::Sender::new(false);

@@ -1,6 +1,7 @@
 //! `mechictl doctor` names the cause of each staged trouble first, and its steps end it. Other commands name the cause
 //! of a failed call, too.
 
+mod service;
 mod site;
 mod troubles;
 
@@ -286,16 +287,13 @@ mod long {
     fn a_lost_quorum_is_named_on_etcd_and_on_0_4_0() {
         let Some(released) = oracle::released_mechi() else { return };
 
-        for (kind, program, unit) in
-            [(Kind::Etcd, oracle::newest(Kind::Etcd), "etcd"), (Kind::Mechi, released, "mechi")]
-        {
+        for (kind, program) in [(Kind::Etcd, oracle::newest(Kind::Etcd)), (Kind::Mechi, released)] {
             let cluster = Cluster::direct(kind, Some(&program), 3, &[]).expect("the members start");
             let shell = Shell::at(&cluster.members[0].endpoint());
             shell.wait_until_healthy();
 
-            let start = format!("systemctl start {unit}");
             cluster.members[1].must_kill();
-            shell.wait_for("m2 is down", |findings| matches!(findings, [only] if is(only, "member-down", &start)));
+            shell.wait_for("m2 is down", |findings| matches!(findings, [only] if is(only, "member-down", "Start it")));
             cluster.members[2].must_kill();
             shell.wait_for("no quorum", |findings| matches!(findings, [only] if is(only, "no-quorum", "m3 is down")));
             shell.explains("get k", "the cluster has no quorum");
@@ -350,7 +348,7 @@ mod long {
             while !writer.is_finished() || runs < 10 {
                 for finding in site.shell.findings("--command-timeout=2m") {
                     // The disk of a busy machine can really be slow.
-                    assert_eq!(finding["cause"], "slow-disk", "{finding}");
+                    assert!(finding["cause"] == "slow-disk" || finding["cause"] == "slow-requests", "{finding}");
                 }
                 runs += 1;
             }

@@ -58,6 +58,7 @@ impl Shell {
 
         assert_eq!(ran.code, Some(i32::from(!findings.is_empty())), "{}", ran.said);
         assert_eq!(report["healthy"], findings.is_empty());
+        assert!(!ran.out.contains("sudo "), "no step guesses the installation: {}", ran.out);
         findings
     }
 
@@ -160,24 +161,23 @@ impl Site {
         assert!(self.cluster.kill(n).expect("it is a child"), "the member had ended before");
     }
 
-    /// Types the command of a step. The harness stands in for systemd and for the service that sets clocks.
-    pub(super) fn type_step(&self, step: &Value) {
-        let command = step["command"].as_str().expect("the step has a command");
+    /// Follows a step: types its command, or does on its machines what it says.
+    pub(super) fn follow(&self, step: &Value) {
         let machines = step["machines"].as_array().expect("the step lists machines");
         if machines.is_empty() {
-            self.shell.must(command);
+            self.shell.must(step["command"].as_str().expect("the step has a command"));
         }
 
         for machine in machines {
             let is_meant = |member: &Server| *machine == member.name || *machine == member.client_url();
             let n = self.cluster.members.iter().position(is_meant).expect("the step names a member");
-            match command {
-                "sudo systemctl start mechi" => self.cluster.spawn_only(n).expect("the member starts"),
-                "sudo systemctl restart mechi" => {
+            match step["text"].as_str().expect("the step has a text") {
+                text if text.starts_with("Start it") => self.cluster.spawn_only(n).expect("the member starts"),
+                text if text.contains("restart it") => {
                     self.kill(n);
                     self.cluster.spawn_only(n).expect("the member starts");
                 }
-                "sudo timedatectl set-ntp true" => self.shim(n).shift_clock(0).expect("the file is writable"),
+                "Synchronize the clock" => self.shim(n).shift_clock(0).expect("the file is writable"),
                 other => panic!("{other} ends no trouble"),
             }
         }

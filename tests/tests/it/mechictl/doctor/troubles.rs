@@ -15,12 +15,17 @@ pub(super) struct Trouble {
 }
 
 fn type_first_command(site: &mut Site, finding: &Value) {
-    site.type_step(commands(finding)[0]);
+    site.follow(commands(finding)[0]);
+}
+
+fn follow_first_step_on_a_machine(site: &mut Site, finding: &Value) {
+    let steps = finding["steps"].as_array().expect("a finding has steps");
+    site.follow(steps.iter().find(|step| step["machines"][0].is_string()).expect("a step names a machine"));
 }
 
 fn type_all_commands(site: &mut Site, finding: &Value) {
     for step in commands(finding) {
-        site.type_step(step);
+        site.follow(step);
     }
 }
 
@@ -31,14 +36,18 @@ fn assert_advises(finding: &Value, words: &str) {
 
 // Members.
 
-pub(super) const STOPPED_MEMBER: Trouble =
-    Trouble { cause: "member-down", words: "m2 is down", stage: |site| site.kill(1), end: type_first_command };
+pub(super) const STOPPED_MEMBER: Trouble = Trouble {
+    cause: "member-down",
+    words: "m2 is down",
+    stage: |site| site.kill(1),
+    end: follow_first_step_on_a_machine,
+};
 
 pub(super) const FROZEN_MEMBER: Trouble = Trouble {
     cause: "member-down",
     words: "m2 hangs",
     stage: |site| assert!(site.cluster.freeze(1).expect("it gets the signal")),
-    end: type_first_command,
+    end: follow_first_step_on_a_machine,
 };
 
 pub(super) const LOST_QUORUM: Trouble = Trouble {
@@ -48,10 +57,10 @@ pub(super) const LOST_QUORUM: Trouble = Trouble {
         site.kill(0);
         site.kill(1);
     },
-    end: type_first_command,
+    end: follow_first_step_on_a_machine,
 };
 
-/// No login works then, so the doctor has only the metrics.
+/// No login works then, so the doctor has only the reports without names.
 pub(super) const LOST_QUORUM_WITH_PASSWORD: Trouble = Trouble {
     cause: "no-quorum",
     words: "no connection to the members",
@@ -60,14 +69,14 @@ pub(super) const LOST_QUORUM_WITH_PASSWORD: Trouble = Trouble {
         site.shell.0.insert("ETCDCTL_USER", "root:secret".into());
         (LOST_QUORUM.stage)(site);
     },
-    end: type_first_command,
+    end: follow_first_step_on_a_machine,
 };
 
 pub(super) const ALL_STOPPED: Trouble = Trouble {
     cause: "no-member",
     words: "nothing listens",
     stage: |site| site.cluster.stop_all().expect("they stop"),
-    end: type_first_command,
+    end: follow_first_step_on_a_machine,
 };
 
 fn repair_network(site: &mut Site, finding: &Value) {
@@ -179,7 +188,7 @@ pub(super) const NEVER_COMPACTED: Trouble = Trouble {
 
 pub(super) const FULL_PREFIX: Trouble = Trouble {
     cause: "prefix-quota",
-    words: "100 % of the quota rule /jobs/",
+    words: "/jobs/ is at 100 % of the quota rule /jobs/",
     stage: |site| {
         site.shell.must("mechictl quota set /jobs/ --keys=1 && mechictl put /jobs/1 x");
     },
@@ -233,7 +242,7 @@ pub(super) const WRONG_CLOCK: Trouble = Trouble {
     cause: "clock",
     words: "the clock of m3 is 3 min ahead",
     stage: |site| site.shim(2).shift_clock(180 * 1_000_000_000).expect("the file is writable"),
-    end: type_first_command,
+    end: follow_first_step_on_a_machine,
 };
 
 pub(super) const BROKEN_BACKUP_TARGET: Trouble = Trouble {

@@ -3,15 +3,15 @@
 //! A refused login is explained from its error alone. After a timeout or an alarm, we run the doctor's checks and print
 //! the findings that could have caused the failure. Other server errors need no explanation.
 
-use super::checks::{self, access};
-use super::finding::{Cause, Finding, Severity};
+use super::checks::{self, access, delays_calls};
 use super::limits::{EXPLAINED_FINDINGS_MAX, EXPLANATION_TIME_MAX};
-use super::survey::Survey;
-use super::visit::is_about_login;
 use crate::failures::{self, Failure};
+use crate::finding::{Check, Finding, Severity};
 use crate::output::complain;
 use crate::quoting::one_line;
 use crate::style;
+use crate::survey::Surveyor;
+use crate::survey::visit::is_about_login;
 use futures_util::future::join_all;
 use mechi_client::{Code, Error, Kind, LeaseEnd};
 
@@ -54,10 +54,11 @@ pub(crate) async fn slow_call(ctl: String) {
 }
 
 async fn diagnose(ctl: &str, is_relevant: impl Fn(&Finding) -> bool) -> Vec<Finding> {
-    let surveys = failures::clusters().into_iter().map(|config| Survey::take(config, &[], EXPLANATION_TIME_MAX));
+    let surveyor = |config| Surveyor::new(config, &[], EXPLANATION_TIME_MAX).ok();
+    let surveyors = Vec::from_iter(failures::clusters().into_iter().filter_map(surveyor));
 
     let mut findings = Vec::new();
-    for survey in join_all(surveys).await.into_iter().flatten() {
+    for survey in join_all(surveyors.iter().map(Surveyor::survey)).await {
         findings.extend(checks::all(&survey, ctl).into_iter().filter(&is_relevant));
     }
     findings
@@ -77,19 +78,7 @@ fn is_unanswered(error: &Error) -> bool {
 /// Whether a finding helps to explain an alarm. A lost quorum is included, since no alarm can be disarmed without a
 /// quorum.
 fn explains_alarm(finding: &Finding) -> bool {
-    matches!(finding.cause, Cause::NoSpace | Cause::DiskFull | Cause::Corrupt | Cause::NoQuorum)
-}
-
-/// Whether the problem in a finding can keep a call from being answered. For certificates this holds only once they
-/// have expired, which makes the finding critical.
-fn delays_calls(finding: &Finding) -> bool {
-    use Cause::*;
-    match finding.cause {
-        OwnCertificate | MemberCertificate => finding.severity == Severity::Critical,
-        Scheme | UntrustedServer | RefusedCertificate | Endpoint | NoMember | TwoClusters => true,
-        NoQuorum | DiskFull | SlowDisk | Stalled | MemberDown | MemberCutOff => true,
-        _ => false,
-    }
+    matches!(finding.check, Check::NoSpace | Check::DiskFull | Check::Corrupt | Check::NoQuorum)
 }
 
 fn print(findings: &[Finding], label: &str, ctl: &str) {

@@ -1,11 +1,11 @@
 //! The summary below the findings: a row for each member, and a line for each subject, such as space or backups. If a
 //! fact could not be determined, its line says why.
 
-use super::checks::{backups, certificates, space};
-use super::finding::{age, date, listed};
-use super::survey::Survey;
-use super::visit::{Visit, now_seconds};
-use mechi_client::{Error, Kind};
+use super::checks::{self, backups, certificates, clients, recent, space};
+use crate::finding::{age, date, listed};
+use crate::survey::visit::Visit;
+use crate::survey::{Survey, now_seconds};
+use mechi_client::{Error, Kind, without_password};
 
 /// A row of the member table. `visit` holds the member's responses, or is `None` if the member was not reached.
 pub(super) struct Row<'a> {
@@ -15,24 +15,40 @@ pub(super) struct Row<'a> {
     pub(super) visit: Option<&'a Visit>,
 }
 
-pub(super) fn members(survey: &Survey) -> Vec<Row<'_>> {
-    let mut ids: Vec<u64> = survey.members.iter().map(|member| member.id).collect();
-    if ids.is_empty() {
-        ids = survey.answering().into_iter().filter_map(Visit::id).collect();
-    }
-
-    let row = |id: u64| {
-        let visit = survey.visit_of(id);
-        let role = match visit {
-            None => "unreachable",
-            Some(visit) if !visit.has_leader() => "no leader",
-            Some(visit) if visit.is_leader() => "leader",
-            Some(visit) if visit.is_learner() => "learner",
-            Some(_) => "follower",
-        };
-        Row { id, name: survey.name(id), role, visit }
+pub(super) fn members<'a>(survey: &'a Survey) -> Vec<Row<'a>> {
+    let row = |id: u64, visit: Option<&'a Visit>| Row {
+        id,
+        name: survey.name(id),
+        role: visit.map_or("unreachable", Visit::role),
+        visit,
     };
-    ids.into_iter().map(row).collect()
+    if survey.has_member_list() {
+        return survey.members.iter().map(|member| row(member.id, survey.visit_to(member))).collect();
+    }
+    survey.answering().into_iter().filter_map(|visit| Some(row(visit.id()?, Some(visit)))).collect()
+}
+
+/// Sentences that say what was checked, and what these servers do not tell.
+pub(super) fn checked(survey: &Survey) -> Vec<String> {
+    const OF_ALL: &str = "connections, certificates, the quorum, the voters, alarms, space, compaction and disks";
+    const OF_REPORTS: &str = "failing clients, restarts, elections and memory";
+
+    let answering = survey.answering();
+    let names = |is_wanted: fn(&Visit) -> bool| {
+        listed(&Vec::from_iter(answering.iter().filter(|visit| is_wanted(visit)).map(|visit| survey.name_at(visit))))
+    };
+    match (names(|visit| visit.report().is_none()), names(Visit::is_etcd)) {
+        _ if answering.is_empty() => Vec::new(),
+        (none, _) if none.is_empty() => vec![format!("Checked: {OF_ALL}; clocks and backups; {OF_REPORTS}.")],
+        (older, none) if none.is_empty() => vec![
+            format!("Checked: {OF_ALL}; clocks and backups."),
+            format!("Not checked for {older}, of an older version: {OF_REPORTS}."),
+        ],
+        (_, etcd) => vec![
+            format!("Checked: {OF_ALL}."),
+            format!("Not checked for {etcd}, since etcd does not tell: clocks and backups; {OF_REPORTS}."),
+        ],
+    }
 }
 
 /// Returns each subject's name with a sentence about it. The list is empty if no member has answered.
@@ -40,14 +56,37 @@ pub(super) fn subjects(survey: &Survey) -> Vec<(&'static str, String)> {
     if survey.answering().is_empty() {
         return Vec::new();
     }
-    vec![
+    let mut subjects = vec![
+        ("voters", voters(survey)),
+        ("clients", clients::summary(survey)),
+        ("last hour", recent::summary(survey)),
         ("space", largest_prefix(survey)),
         ("undo", undo_window(survey)),
         ("backups", last_backup(survey)),
         ("disks", disks(survey)),
         ("clocks", clocks(survey)),
         ("certificates", first_certificate_to_expire(survey)),
-    ]
+    ];
+
+    let shared = survey.reached_at.iter().filter(|(_, ids)| ids.len() > 1);
+    let balancers = Vec::from_iter(shared.map(|(url, _)| without_password(url)));
+    if !balancers.is_empty() {
+        subjects.push((
+            "endpoints",
+            format!("a load balancer or proxy at {} leads to several members", listed(&balancers)),
+        ));
+    }
+    subjects
+}
+
+fn voters(survey: &Survey) -> String {
+    let count = survey.members.iter().filter(|member| !member.is_learner).count();
+    match checks::members::spare_voters(survey) {
+        None => "unknown: it needs a quorum and the list of members".to_owned(),
+        Some(_) if count == 1 => "there is one, so the cluster stops when it does".to_owned(),
+        Some(0) => format!("there are {count}, and the cluster cannot lose one now"),
+        Some(spare) => format!("there are {count}, and the cluster can lose {spare}"),
+    }
 }
 
 /// Returns the text that explains why a detail of the survey is missing.

@@ -2,12 +2,12 @@
 //! escaped.
 
 use super::facts::{self, Row};
-use super::finding::{Finding, Severity, Step, age, listed};
-use super::survey::Survey;
-use super::visit::Visit;
+use crate::finding::{Finding, Severity, age};
 use crate::printers::humanize::bytes;
 use crate::quoting::one_line;
 use crate::style::{BOLD, DIM, GREEN, RED, paint};
+use crate::survey::Survey;
+use crate::survey::visit::Visit;
 use serde_json::{Value, json};
 
 pub(super) fn text(findings: &[Finding], survey: &Survey, has_colours: bool) -> String {
@@ -16,16 +16,17 @@ pub(super) fn text(findings: &[Finding], survey: &Survey, has_colours: bool) -> 
 
     if findings.is_empty() {
         lines.push(styled(GREEN, "No trouble found."));
+        lines.extend(facts::checked(survey));
         lines.push(String::new());
     }
     for finding in findings {
         let style = if finding.severity == Severity::Critical { RED } else { BOLD };
-        let (cause, page) = finding.cause.name_and_page();
+        let (cause, page) = (finding.check.name(), finding.check.page());
         let label = format!("{} ({cause}):", finding.severity.name().to_uppercase());
         lines.push(format!("{} {}.", styled(style, &label), one_line(&finding.text)));
 
         for (step, number) in finding.steps.iter().zip(1..) {
-            lines.push(format!("  {number}. {}", one_line(&sentence(step))));
+            lines.push(format!("  {number}. {}", one_line(&step.sentence())));
             if let Some(command) = &step.command {
                 lines.push(format!("       {}", styled(BOLD, &one_line(command))));
             }
@@ -48,18 +49,10 @@ pub(super) fn text(findings: &[Finding], survey: &Survey, has_colours: bool) -> 
     lines.join("\n").trim_end().to_owned() + "\n"
 }
 
-fn sentence(step: &Step) -> String {
-    match (&step.command, &step.machines[..]) {
-        (None, _) => format!("{}.", step.text),
-        (Some(_), []) => format!("{}:", step.text),
-        (Some(_), [machine]) => format!("{}. On the machine of {machine}:", step.text),
-        (Some(_), machines) => format!("{}. On the machines of {}:", step.text, listed(machines)),
-    }
-}
-
 /// Formats the member table as aligned lines. The first line contains the column titles.
 fn member_table(survey: &Survey, members: &[Row<'_>]) -> Vec<String> {
     let mut rows = vec![["MEMBER", "ROLE", "VERSION", "UP", "BEHIND", "USED", "QUOTA"].map(str::to_owned)];
+    let is_open = |visit: &Visit| visit.role() != "starting";
     for member in members {
         let cell = |text: &dyn Fn(&Visit) -> Option<String>| member.visit.and_then(text).unwrap_or_else(|| "-".into());
         rows.push([
@@ -67,8 +60,8 @@ fn member_table(survey: &Survey, members: &[Row<'_>]) -> Vec<String> {
             member.role.to_owned(),
             cell(&|visit| visit.version()),
             cell(&|visit| visit.uptime_seconds().map(age)),
-            cell(&|visit| Some(survey.lag_of(visit).to_string())),
-            cell(&|visit| Some(bytes(visit.used_bytes()))),
+            cell(&|visit| is_open(visit).then(|| survey.lag_of(visit).to_string())),
+            cell(&|visit| is_open(visit).then(|| bytes(visit.used_bytes()))),
             cell(&|visit| visit.quota_bytes().map(bytes)),
         ]);
     }
@@ -76,23 +69,12 @@ fn member_table(survey: &Survey, members: &[Row<'_>]) -> Vec<String> {
 }
 
 pub(super) fn json(findings: &[Finding], survey: &Survey) -> Value {
-    let step = |step: &Step| json!({ "text": step.text, "machines": step.machines, "command": step.command });
-    let finding = |finding: &Finding| {
-        let (cause, page) = finding.cause.name_and_page();
-        let steps: Value = finding.steps.iter().map(step).collect();
-        json!({
-            "severity": finding.severity.name(),
-            "cause": cause,
-            "text": finding.text,
-            "steps": steps,
-            "page": page,
-        })
-    };
     let member = |Row { id, name, role, visit }: Row<'_>| {
         json!({
             "id": format!("{id:x}"),
             "name": name,
             "role": role,
+            "state": visit.and_then(Visit::state),
             "version": visit.and_then(Visit::version),
             "uptime_seconds": visit.and_then(Visit::uptime_seconds).map(|seconds| seconds as u64),
             "lag": visit.map(|visit| survey.lag_of(visit)),
@@ -104,7 +86,8 @@ pub(super) fn json(findings: &[Finding], survey: &Survey) -> Value {
 
     json!({
         "healthy": findings.is_empty(),
-        "findings": findings.iter().map(finding).collect::<Value>(),
+        "checked": facts::checked(survey).join(" "),
+        "findings": findings.iter().map(Finding::json).collect::<Value>(),
         "members": facts::members(survey).into_iter().map(member).collect::<Value>(),
         "summary": facts::subjects(survey).into_iter().collect::<Value>(),
     })

@@ -3,12 +3,13 @@
 
 use super::cluster::{Cluster, Reader};
 use super::samples::Samples;
-use super::{du, hex, leases, load, quota, why_unanswered};
+use super::{du, hex, leases, load, permissions, quota, why_unanswered};
 use crate::commands::ls::Level;
 use crate::decode;
+use crate::finding::{Finding, Step};
 use crate::limits::{DU_DEPTH_MAX, DU_QUOTA_FOLDERS_MAX, DU_ROWS_MAX, LOAD_WINDOW_MAX};
 use crate::limits::{UI_CHANGES_BEHIND_MAX, UI_PAST_READS_MAX, UI_ROWS_MAX, UI_SEARCHED_KEYS_MAX};
-use crate::quoting::{escaped, shown};
+use crate::quoting::{escaped, one_line, shown};
 use crate::secret::is_secret;
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
@@ -38,9 +39,14 @@ pub(super) async fn answer(cluster: &Cluster, samples: &Samples, path: &str, que
         return Ok(view);
     }
 
+    if path == "findings" {
+        let findings = cluster.findings().await;
+        return Ok(json!({ "findings": findings.iter().map(finding_json).collect::<Value>() }));
+    }
+
     let mut readers = cluster.reader();
     loop {
-        let reader = readers.borrow_and_update().clone().ok_or("unknown, since no member answers")?;
+        let reader = readers.borrow_and_update().clone().map_err(|why| format!("unknown, since {why}"))?;
         // The reader is the member that serves our reads. If it is replaced or loses its quorum, restart the request
         // instead of waiting for a timeout.
         tokio::select! {
@@ -48,6 +54,16 @@ pub(super) async fn answer(cluster: &Cluster, samples: &Samples, path: &str, que
             _ = readers.changed() => {}
         }
     }
+}
+
+fn finding_json(finding: &Finding) -> Value {
+    let step =
+        |step: &Step| json!({ "text": one_line(&step.sentence()), "command": step.command.as_deref().map(one_line) });
+
+    let mut json = finding.json();
+    json["text"] = one_line(&finding.text).into();
+    json["steps"] = finding.steps.iter().map(step).collect();
+    json
 }
 
 /// The parameters of a request. A missing one counts as empty, or as 0.
@@ -75,18 +91,21 @@ async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, St
     let revision = query.number("revision")?;
     let prefix = query.bytes("prefix")?;
     let key = query.bytes("key")?;
-    let failed = |error: Error| why_unanswered("this", &error);
+    let explained = async |what: &str, result: Result<Value, Error>| match result {
+        Err(error) if permissions::is_denial(&error) => Err(permissions::refusal(reader, what).await),
+        result => result.map_err(|error| why_unanswered("this", &error)),
+    };
 
     match path {
         "keys" => {
             let from = query.bytes("from")?;
             let filter = Filter::new(&query.bytes("filter")?);
-            keys(reader, &prefix, &from, &filter).await.map_err(failed)
+            explained("list all of this prefix", keys(reader, &prefix, &from, &filter).await).await
         }
-        "history" => history(reader, key).await.map_err(failed),
+        "history" => explained("read this key", history(reader, key, revision).await).await,
         "value" => {
             let is_revealed = query.get("reveal").is_some();
-            value(reader, key, revision, query.number("until")?, is_revealed).await.map_err(failed)
+            explained("read this key", value(reader, key, revision, query.number("until")?, is_revealed).await).await
         }
         "space" | "quotas" | "leases" | "changes" if !reader.has_quorum => {
             Err("unknown, since there is no quorum".to_owned())
@@ -105,9 +124,9 @@ async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, St
         "leases" => {
             let from = query.get("from").unwrap_or("0");
             let from = u64::from_str_radix(from, 16).map_err(|_| "from is no lease's id")?;
-            leases::page(client, from).await.map_err(failed)
+            explained("list the leases, since that needs all their keys", leases::page(client, from).await).await
         }
-        "changes" => changes(client, prefix, revision).await.map_err(failed),
+        "changes" => explained("follow all of this prefix", changes(client, prefix, revision).await).await,
         _ => Err("no such page".to_owned()),
     }
 }
@@ -289,15 +308,15 @@ async fn readable_entries(client: &Client, prefix: &Bytes, from: &Bytes, filter:
     Ok(Listing { entries, note: Some(note), ..Listing::default() })
 }
 
-/// The last changes of a key, the newest first.
-async fn history(reader: &Reader, key: Bytes) -> Result<Value, Error> {
+/// The last changes of a key, the newest first. `chosen` is a revision that the user has asked for, or 0.
+async fn history(reader: &Reader, key: Bytes, chosen: i64) -> Result<Value, Error> {
     if !reader.has_quorum {
-        return history_by_reads(reader, key, "authors and times are unknown, since there is no quorum").await;
+        return history_by_reads(reader, key, chosen, "authors and times are unknown, since there is no quorum").await;
     }
     let history = match reader.client.history(key.clone()).await {
         Ok(history) => history,
         Err(error) if error.kind() == Kind::Unimplemented => {
-            return history_by_reads(reader, key, &why_unanswered("authors and times", &error)).await;
+            return history_by_reads(reader, key, chosen, &why_unanswered("authors and times", &error)).await;
         }
         Err(error) => return Err(error),
     };
@@ -311,42 +330,59 @@ async fn history(reader: &Reader, key: Bytes) -> Result<Value, Error> {
 
 /// Finds the versions of a key from newest to oldest, by reading the key at the revision before each version. `note`
 /// tells the user why authors and times are missing.
-async fn history_by_reads(reader: &Reader, key: Bytes, note: &str) -> Result<Value, Error> {
-    let mut changes = Vec::new();
-    let mut revision = 0;
+///
+/// Reads do not show when a key was deleted. So an earlier life of the key is found only if `chosen` belongs to it.
+async fn history_by_reads(reader: &Reader, key: Bytes, chosen: i64, note: &str) -> Result<Value, Error> {
+    let read = async |revision: i64| match reader
+        .client
+        .get_with(reader.get(Keys::one(key.clone())).keys_only().revision(revision))
+        .await
+    {
+        Err(error) if matches!(error.kind(), Kind::Compacted | Kind::FutureRevision) => Ok(None),
+        response => Ok::<_, Error>(response?.kvs.pop()),
+    };
 
+    let mut changes = Vec::new();
+    let mut oldest = i64::MAX;
+    let mut next = read(0).await?;
     while changes.len() < UI_PAST_READS_MAX {
-        let get = reader.get(Keys::one(key.clone())).keys_only().revision(revision);
-        let found = match reader.client.get_with(get).await {
-            Err(error) if error.kind() == Kind::Compacted => None,
-            response => response?.kvs.pop(),
-        };
-        let Some(kv) = found else { break };
+        if next.is_none() && (2..oldest).contains(&chosen) {
+            next = read(chosen).await?;
+            if next.is_none() {
+                next = read(chosen - 1).await?;
+                changes.extend(next.as_ref().map(|_| json!({ "revision": chosen, "version": 0 })));
+            }
+        }
+        let Some(kv) = next else { break };
 
         changes.push(json!({ "revision": kv.mod_revision, "version": kv.version }));
-        revision = kv.mod_revision - 1;
+        oldest = kv.mod_revision;
+        next = read(oldest - 1).await?;
     }
     Ok(json!({ "name": shown(&key), "changes": changes, "note": note }))
 }
 
 /// A key's value at `revision`, as text. A secret value is sent to the browser only if the user has asked to reveal it.
 ///
-/// If `revision` is compacted, the value may still be readable at a later revision. So we then try `until`, the last
+/// If `revision` is compacted, the value may still be readable at a later revision. So we first try `until`, the last
 /// revision at which the key had this value; 0 means the current revision.
 async fn value(reader: &Reader, key: Bytes, revision: i64, until: i64, is_revealed: bool) -> Result<Value, Error> {
-    let kv = match reader.key(&key, revision).await {
-        Ok(Some(kv)) => kv,
-        Ok(None) => return Ok(json!({})),
-        Err(error) if error.kind() == Kind::Compacted => {
-            let kept = reader.key(&key, until).await?;
-            kept.filter(|kv| kv.mod_revision <= revision).ok_or(error)?
-        }
-        Err(error) => return Err(error),
+    let found = match reader.key(&key, until).await {
+        Ok(Some(kv)) if kv.mod_revision <= revision => Some(kv),
+        _ => reader.key(&key, revision).await?,
     };
+    let Some(kv) = found else { return Ok(json!({})) };
 
     let is_secret = is_secret(&kv.key, &kv.value);
+    let is_shown = is_revealed || !is_secret;
+    let text = escaped(&decode::text(&kv.value));
+    let is_encoded = mechi_kubernetes::stored::is_encoded(&kv.value);
+    let stored = str::from_utf8(&kv.value).ok().filter(|stored| is_shown && !is_encoded && *stored != text);
     Ok(json!({
-        "text": (is_revealed || !is_secret).then(|| escaped(&decode::text(&kv.value))),
+        "text": is_shown.then_some(&text),
+        // If the text is another form of stored text: that text for copying, and in a form that is safe to show.
+        "stored": stored,
+        "stored_shown": stored.map(escaped),
         "is_secret": is_secret,
         "bytes": kv.value.len(),
         "lease": (kv.lease != 0).then(|| format!("{:016x}", kv.lease)),

@@ -1,44 +1,35 @@
-//! Polls all members of a cluster, for `top` and `ui`.
+//! Polls all members of a cluster, for `top` and `ui`: a survey, and then each member's load.
 //!
-//! These views matter most when members are down. So a poll asks every endpoint at once, and does not wait long for the
-//! others once one has answered. The members are remembered, so the view goes on if the configured endpoint is lost.
 //! Each poll also chooses the member that serves the reads of `ui`'s web page.
 
 use super::load::{self, Reports};
-use super::versions::{self, Running};
-use super::why_unanswered;
+use super::{versions, why_unanswered};
 use crate::call::Call;
-use crate::exit::Exit;
-use crate::limits::POLLED_ENDPOINTS_MAX;
-use crate::quoting::shown;
+use crate::commands::doctor;
+use crate::exit::{ERROR, Exit};
+use crate::finding::Finding;
+use crate::quoting::{one_line, shown};
 use crate::session::Session;
+use crate::survey::visit::{Visit, is_about_login};
+use crate::survey::{Survey, Surveyor};
 use futures_util::future::join_all;
 use mechi_client::proto::mechi::v1::{LoadRequest, LoadResponse, inspect_request::Topic};
-use mechi_client::{Client, Error, Kind, pb};
+use mechi_client::{Client, Kind, pb};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long a poll waits for the other members once one has answered, so that a member that is down stalls no view.
-const STRAGGLER_WAIT: Duration = Duration::from_millis(1_500);
-
-/// How long a member's version is cached. A new connection invalidates the cache, since the member may have restarted.
-/// The time limit covers restarts that a proxy hides from us.
-const VERSION_TTL: Duration = Duration::from_secs(60);
-
-/// How long a failure to read the version is cached.
-const VERSION_FAILURE_TTL: Duration = Duration::from_secs(10);
-
-pub(super) const NO_URL: &str = "it has no client URL that leads to it from here";
-
 pub(super) struct Cluster {
     session: Session,
-    known: Mutex<Known>,
-    /// `None` while no member answers.
-    reader: watch::Sender<Option<Reader>>,
+    surveyor: Surveyor,
+    /// The program's name with its connection flags, for the commands that findings suggest.
+    invocation: String,
+    loads: Mutex<Loads>,
+    /// The error says why no member serves this client.
+    reader: watch::Sender<Result<Reader, String>>,
 }
 
 /// The member that serves the page's reads.
@@ -47,16 +38,13 @@ pub(super) struct Reader {
     pub(super) client: Client,
     pub(super) name: String,
     pub(super) has_quorum: bool,
+    /// The user, if it is known.
+    pub(super) user: Option<String>,
 }
 
-/// The state that is kept from one poll to the next.
+/// What is kept from one poll to the next.
 #[derive(Default)]
-struct Known {
-    members: Vec<pb::Member>,
-    /// A client for each endpoint of the last poll.
-    clients: Vec<Client>,
-    /// The cached version of each endpoint.
-    versions: BTreeMap<Vec<String>, CachedVersion>,
+struct Loads {
     /// The recent load reports of each member, by its id.
     reports: BTreeMap<u64, Reports>,
     /// The ids of the members that reported their load in the last poll.
@@ -65,140 +53,29 @@ struct Known {
     backup_proven_seconds: i64,
 }
 
-/// A cached result of reading an endpoint's version.
-#[derive(Clone)]
-struct CachedVersion {
-    running: Result<Running, String>,
-    read_at: Instant,
-    connections: Vec<SocketAddr>,
-}
-
-impl CachedVersion {
-    fn is_current(&self, connections: &[SocketAddr]) -> bool {
-        let ttl = if self.running.is_ok() { VERSION_TTL } else { VERSION_FAILURE_TTL };
-        self.connections == connections && self.read_at.elapsed() < ttl
-    }
-}
-
-/// What one endpoint has answered.
-struct Answers {
-    client: Client,
-    status: Result<pb::StatusResponse, String>,
-    took: Duration,
-    members: Vec<pb::Member>,
-    load: Result<LoadResponse, String>,
-    running: Result<Running, String>,
-}
-
-impl Answers {
-    fn member_id(&self) -> Option<u64> {
-        Some(self.status.as_ref().ok()?.header.as_ref()?.member_id)
-    }
-
-    fn applied_index(&self) -> u64 {
-        self.status.as_ref().map_or(0, |status| status.raft_applied_index)
-    }
-}
-
-/// What all endpoints have answered in one poll.
-#[derive(Default)]
-struct Poll {
-    answers: Vec<Answers>,
-}
-
-impl Poll {
-    fn has_asked(&self, client: &Client) -> bool {
-        self.answers.iter().any(|answers| answers.client.endpoints() == client.endpoints())
-    }
-
-    fn of(&self, member: &pb::Member) -> Option<&Answers> {
-        self.answers.iter().find(|answers| answers.member_id() == Some(member.id))
-    }
-
-    fn statuses(&self) -> impl Iterator<Item = &pb::StatusResponse> {
-        self.answers.iter().filter_map(|answers| answers.status.as_ref().ok())
-    }
-
-    /// The member list of the endpoint with the highest applied index, sorted by name.
-    fn members(&self) -> Option<Vec<pb::Member>> {
-        let with_list = self.answers.iter().filter(|answers| !answers.members.is_empty());
-        let mut members = with_list.max_by_key(|answers| answers.applied_index())?.members.clone();
-        members.sort_by(|one, other| one.name.cmp(&other.name));
-        Some(members)
-    }
-
-    /// Explains why the load is unknown. Prefers the error of a member that answered to that of an unreachable
-    /// endpoint.
-    fn why_no_load(&self, members: &[pb::Member]) -> &str {
-        let mut candidates = members.iter().filter_map(|member| self.of(member)).chain(&self.answers);
-        candidates.find_map(|answers| answers.load.as_ref().err()).map_or("no member answers", String::as_str)
-    }
-
-    /// A member's alarms. Each member's status lists the alarms of all, as `memberID:7 alarm:NOSPACE`.
-    fn alarms(&self, member: &pb::Member) -> BTreeSet<&str> {
-        let own_prefix = format!("memberID:{} ", member.id);
-
-        let mut alarms = BTreeSet::new();
-        for error in self.statuses().flat_map(|status| &status.errors) {
-            let concerns_member = error.starts_with(&own_prefix) || error.starts_with("alarm:");
-            if concerns_member && let Some((_, alarm)) = error.split_once("alarm:") {
-                alarms.insert(alarm.trim());
-            }
-        }
-        alarms
-    }
-
-    /// A member's entry in the view.
-    fn describe(&self, member: &pb::Member) -> Value {
-        let version = versions::of(member, self.answers.iter().map(|answers| (&answers.client, &answers.running)));
-        let mut json = json!({
-            "id": format!("{:x}", member.id),
-            "name": shown(member.name.as_bytes()),
-            "urls": member.client_ur_ls.iter().map(|url| shown(url.as_bytes())).collect::<Value>(),
-            "role": "unreachable",
-            "alarms": self.alarms(member),
-            "version": version.as_ref().ok(),
-            "version_error": version.as_ref().err(),
-        });
-
-        let Some(Answers { status: Ok(status), took, load, .. }) = self.of(member) else {
-            let mut tried = self.answers.iter().filter(|answers| is_client_of(&answers.client, member));
-            let why = tried.find_map(|answers| answers.status.as_ref().err());
-            json["error"] = why.map_or(NO_URL, String::as_str).into();
-            return json;
-        };
-
-        let role = match status.leader {
-            0 => "no leader",
-            leader if leader == member.id => "leader",
-            _ if status.is_learner => "learner",
-            _ => "follower",
-        };
-        let committed = self.statuses().map(|status| status.raft_index).max().unwrap_or(0);
-
-        json["role"] = role.into();
-        json["lag"] = committed.saturating_sub(status.raft_applied_index).into();
-        json["used_bytes"] = status.db_size_in_use.into();
-        json["quota_bytes"] = status.db_size_quota.into();
-        json["round_trip_ms"] = (took.as_secs_f64() * 1e3).into();
-        json["error"] = load.as_ref().err().cloned().into();
-        json
-    }
-}
-
 impl Cluster {
     pub(super) async fn open(call: &mut Call) -> Result<Self, Exit> {
-        Ok(Self { session: Session::open(call).await?, known: Mutex::default(), reader: watch::Sender::new(None) })
+        let session = Session::open(call).await?;
+        let surveyor = Surveyor::new(session.client.config().clone(), &[], call.flags.duration("command-timeout"));
+        let surveyor = surveyor.map_err(|error| Exit::new(ERROR, session.error_message(&error)))?;
+
+        let reader = watch::Sender::new(Err(NO_ANSWER.to_owned()));
+        Ok(Self { session, surveyor, invocation: call.invocation.clone(), loads: Mutex::default(), reader })
     }
 
-    pub(super) fn reader(&self) -> watch::Receiver<Option<Reader>> {
+    pub(super) fn reader(&self) -> watch::Receiver<Result<Reader, String>> {
         self.reader.subscribe()
+    }
+
+    /// The doctor's findings.
+    pub(super) async fn findings(&self) -> Vec<Finding> {
+        doctor::findings(&self.surveyor, &self.invocation).await
     }
 
     /// The total load of the members that answered the last poll, averaged over `window`, or over a shorter time if we
     /// have not polled for that long.
     pub(super) fn load(&self, window: Duration) -> Value {
-        let known = self.known.lock();
+        let known = self.loads.lock();
         let loads = Vec::from_iter(known.reporting.iter().filter_map(|id| known.reports.get(id)?.over(window)));
         if loads.is_empty() { Value::Null } else { load::sum(&loads) }
     }
@@ -208,57 +85,60 @@ impl Cluster {
         // We recognise our own connections in the load reports by their addresses. Collect these before and after the
         // poll, since the poll may replace a connection that the reports still mention.
         let mut own_addresses = self.local_addresses();
-        let poll = self.ask_all().await;
+        let survey = self.surveyor.survey().await;
+        self.choose_reader(&survey);
+        let loads = join_all(survey.members.iter().map(|member| self.ask_load(&survey, member))).await;
         own_addresses.extend(self.local_addresses());
 
-        let members = self.known.lock().members.clone();
-        self.choose_reader(&members, &poll);
-
-        let reports = members.iter().filter_map(|member| Some((member.id, poll.of(member)?.load.clone().ok()?)));
-        let backup_proven_seconds = self.known.lock().store_reports(reports, &own_addresses);
+        let members = || survey.members.iter().zip(&loads);
+        let reports = members().filter_map(|(member, load)| Some((member.id, load.clone().ok()?)));
+        let backup_proven_seconds = self.loads.lock().store(&survey.members, reports, &own_addresses);
         let load = self.load(window);
 
+        // The error of a member that has answered says more than that of one that is down.
+        let of_answering = members().filter(|(member, _)| survey.visit_of(member.id).is_some());
+        let why_no_load = of_answering.filter_map(|(_, load)| load.clone().err()).next();
+        let statuses = survey.visits.iter().filter_map(|visit| visit.answers.status.as_ref());
         json!({
-            "members": members.iter().map(|member| poll.describe(member)).collect::<Value>(),
-            "revision": poll.statuses().filter_map(|status| Some(status.header.as_ref()?.revision)).max(),
-            "error": load.is_null().then(|| poll.why_no_load(&members)),
+            "members": members().map(|(member, load)| describe(&survey, member, load)).collect::<Value>(),
+            "revision": statuses.filter_map(|status| Some(status.header.as_ref()?.revision)).max(),
+            "error": load.is_null().then(|| why_no_load.unwrap_or_else(|| why_no_status(&survey))),
+            "is_login_refused": refused_login(&survey).is_some(),
             "load": load,
             "last_known_backup_age_seconds": (backup_proven_seconds > 0).then(|| load::age(backup_proven_seconds)),
         })
     }
 
-    /// Asks all known endpoints. A second round asks the members that the first round has discovered.
-    async fn ask_all(&self) -> Poll {
-        let answered = watch::Sender::new(false);
-        let mut poll = Poll::default();
+    async fn ask_load(&self, survey: &Survey, member: &pb::Member) -> Result<LoadResponse, String> {
+        let visit = serving(survey, member).ok_or_else(|| one_line(&survey.why_not_serving(member)))?;
 
-        for _ in 0..2 {
-            let mut clients = self.clients();
-            clients.retain(|client| !poll.has_asked(client));
-            let answers = join_all(clients.into_iter().map(|client| self.ask(client, &answered))).await;
-            poll.answers.extend(answers);
-
-            if let Some(members) = poll.members() {
-                self.known.lock().members = members;
+        match visit.client.with_timeout(self.surveyor.visit_time_limit()).inspect(Topic::Load(LoadRequest {})).await {
+            Ok(response) => Ok(response.load.unwrap_or_default()),
+            Err(error) if error.kind() == Kind::PermissionDenied => {
+                Err("permission denied: the load of clients needs the role root".to_owned())
             }
+            Err(error) => Err(why_unanswered("the load of its clients", &error)),
         }
-        poll
     }
 
     /// Chooses the member that serves reads. Keeps the current choice while that member has a quorum. Otherwise prefers
     /// a member with a quorum, and then the highest applied index.
-    fn choose_reader(&self, members: &[pb::Member], poll: &Poll) {
-        self.reader.send_if_modified(|current| {
-            let candidates = members.iter().filter_map(|member| {
-                let Answers { client, status, .. } = poll.of(member)?;
-                let status = status.as_ref().ok()?;
+    fn choose_reader(&self, survey: &Survey) {
+        let by_password = survey.config.credentials.as_ref().map(|credentials| credentials.user.clone());
+        let user = by_password.or_else(|| survey.own_certificate.as_ref().map(|own| own.common_name.clone()));
 
-                let has_quorum = status.leader != 0 && !status.is_learner;
-                let is_current = current.as_ref().is_some_and(|reader| reader.client.endpoints() == client.endpoints());
-                let rank = (has_quorum, has_quorum && is_current, status.raft_applied_index);
-                Some((rank, Reader { client: client.clone(), name: shown(member.name.as_bytes()), has_quorum }))
+        self.reader.send_if_modified(|current| {
+            let candidates = survey.members.iter().filter_map(|member| {
+                let visit = serving(survey, member)?;
+                let has_quorum = visit.has_leader() && !visit.is_learner();
+                let is_current = current.as_ref().is_ok_and(|reader| reader.client.endpoints()[0] == visit.url());
+
+                let rank = (has_quorum, has_quorum && is_current, visit.applied_index());
+                let name = shown(member.name.as_bytes());
+                Some((rank, Reader { client: visit.client.clone(), name, has_quorum, user: user.clone() }))
             });
-            let chosen = candidates.max_by_key(|(rank, _)| *rank).map(|(_, reader)| reader);
+            let why_none = || refused_login(survey).map_or(NO_ANSWER, |_| "the login is refused").to_owned();
+            let chosen = candidates.max_by_key(|(rank, _)| *rank).map(|(_, reader)| reader).ok_or_else(why_none);
 
             let identity = |reader: &Reader| (reader.client.endpoints().to_vec(), reader.has_quorum);
             let has_changed = current.as_ref().map(identity) != chosen.as_ref().map(identity);
@@ -269,72 +149,21 @@ impl Cluster {
 
     /// The addresses of this program's own connections.
     fn local_addresses(&self) -> Vec<SocketAddr> {
-        self.known.lock().clients.iter().chain([&self.session.client]).flat_map(Client::local_addresses).collect()
-    }
-
-    /// A client for each endpoint. It forgets the clients and versions of endpoints that are gone.
-    fn clients(&self) -> Vec<Client> {
-        let mut known = self.known.lock();
-        let clients = clients_of(&self.session.client, &known.members, &known.clients);
-        known.versions.retain(|endpoints, _| clients.iter().any(|client| client.endpoints() == &endpoints[..]));
-        known.clients.clone_from(&clients);
-        clients
-    }
-
-    /// Asks one endpoint. `answered` tells whether any endpoint has answered in this poll.
-    async fn ask(&self, client: Client, answered: &watch::Sender<bool>) -> Answers {
-        let began = Instant::now();
-        let status = async {
-            let status =
-                unless_late(client.status(), answered).await.map_err(|error| why_unanswered("its status", &error));
-            let took = began.elapsed();
-            let running = match &status {
-                Ok(_) => self.version(&client, answered).await,
-                Err(why) => Err(why.clone()),
-            };
-            (status, took, running)
-        };
-        let members = unless_late(client.member_list(false), answered);
-        let load = unless_late(client.inspect(Topic::Load(LoadRequest {})), answered);
-        let ((status, took, running), members, load) = tokio::join!(status, members, load);
-        if status.is_ok() {
-            answered.send_replace(true);
-        }
-
-        let members = members.map(|list| list.members).unwrap_or_default();
-        let load = match load {
-            Ok(response) => Ok(response.load.unwrap_or_default()),
-            Err(error) if error.kind() == Kind::PermissionDenied => {
-                Err("permission denied: the load of clients needs the role root".to_owned())
-            }
-            Err(error) => Err(why_unanswered("the load of its clients", &error)),
-        };
-        Answers { client, status, took, members, load, running }
-    }
-
-    /// The member and the version that run at an endpoint. Uses the cached result if it is still valid.
-    async fn version(&self, client: &Client, answered: &watch::Sender<bool>) -> Result<Running, String> {
-        let endpoints = client.endpoints().to_vec();
-        let connections = client.local_addresses();
-
-        let cached = self.known.lock().versions.get(&endpoints).cloned();
-        if let Some(cached) = cached.filter(|cached| cached.is_current(&connections)) {
-            return cached.running;
-        }
-
-        let read = unless_late(async { Ok(versions::read(client).await) }, answered).await;
-        let running = read.unwrap_or_else(|_| Err(versions::LATE.to_owned()));
-
-        let version = CachedVersion { running: running.clone(), read_at: Instant::now(), connections };
-        self.known.lock().versions.insert(endpoints, version);
-        running
+        [self.surveyor.local_addresses(), self.session.client.local_addresses()].concat()
     }
 }
 
-impl Known {
+const NO_ANSWER: &str = "no member answers";
+
+impl Loads {
     /// Stores the load reports of one poll, and returns the time of the newest backup that is known to be proven.
-    fn store_reports(&mut self, reports: impl Iterator<Item = (u64, LoadResponse)>, own: &[SocketAddr]) -> i64 {
-        self.reports.retain(|id, _| self.members.iter().any(|member| member.id == *id));
+    fn store(
+        &mut self,
+        members: &[pb::Member],
+        reports: impl Iterator<Item = (u64, LoadResponse)>,
+        own: &[SocketAddr],
+    ) -> i64 {
+        self.reports.retain(|id, _| members.iter().any(|member| member.id == *id));
         self.reporting.clear();
         for (id, report) in reports {
             self.backup_proven_seconds = self.backup_proven_seconds.max(report.backup_proven_seconds);
@@ -345,50 +174,51 @@ impl Known {
     }
 }
 
-/// Returns a client for each configured endpoint and each member's client URL, reusing clients from `old`. The
-/// configured endpoints are included since they may be tunnels to otherwise unreachable members.
-pub(crate) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]) -> Vec<Client> {
-    let is_tls = |url: &String| url.to_ascii_lowercase().starts_with("https://");
-    // If the user connects with TLS, skip members' URLs without TLS, so that the password is never sent in the clear.
-    let needs_tls = client.endpoints().iter().any(is_tls);
-    let urls = members.iter().flat_map(|member| &member.client_ur_ls).filter(|url| !needs_tls || is_tls(url));
+/// The visit whose connection by gRPC leads to `member`.
+fn serving<'a>(survey: &'a Survey, member: &pb::Member) -> Option<&'a Visit> {
+    survey.visits.iter().find(|visit| visit.answers.status.is_some() && visit.id() == Some(member.id))
+}
 
-    let mut clients: Vec<Client> = Vec::new();
-    for url in client.endpoints().iter().chain(urls).take(POLLED_ENDPOINTS_MAX) {
-        if clients.iter().any(|client| is_at(client, url)) {
-            continue;
-        }
+fn refused_login(survey: &Survey) -> Option<&mechi_client::Error> {
+    let without_status = survey.visits.iter().filter(|visit| visit.answers.status.is_none());
+    without_status.filter_map(Visit::error).find(|error| is_about_login(error))
+}
 
-        if let Some(reused) = old.iter().find(|client| is_at(client, url)) {
-            clients.push(reused.clone());
-        } else if let Ok(new) = client.at(url) {
-            clients.push(new);
-        }
+/// Says why no member has answered, and records that for the diagnosis after a failed command.
+fn why_no_status(survey: &Survey) -> String {
+    if let Some(error) = refused_login(survey).or_else(|| survey.visits.iter().find_map(Visit::error)) {
+        return why_unanswered("its status", error);
     }
-    clients
+
+    let last = survey.visits.first().map_or_else(|| NO_ANSWER.to_owned(), Visit::why_not_serving);
+    why_unanswered("its status", &mechi_client::Error::Unavailable { last })
 }
 
-/// Waits for a call. Once any endpoint has `answered`, gives up after a further [`STRAGGLER_WAIT`].
-async fn unless_late<T>(
-    call: impl Future<Output = Result<T, Error>>,
-    answered: &watch::Sender<bool>,
-) -> Result<T, Error> {
-    let late = async {
-        let _ = answered.subscribe().wait_for(|answered| *answered).await;
-        tokio::time::sleep(STRAGGLER_WAIT).await;
-    };
-    tokio::select! {
-        biased;
-        response = call => response,
-        () = late => Err(Error::Deadline { last: None }),
+/// A member's entry in the view.
+fn describe(survey: &Survey, member: &pb::Member, load: &Result<LoadResponse, String>) -> Value {
+    // An alarm of the id 0 is for all members.
+    let is_raised =
+        |kind: &&str| survey.visits.iter().flat_map(|visit| visit.alarmed(kind)).any(|id| id == member.id || id == 0);
+    let alarms: Value = ["CORRUPT", "NOSPACE"].into_iter().filter(is_raised).collect();
+    let visit = survey.visit_to(member);
+    let version = versions::of(survey, member);
+
+    let mut json = json!({
+        "id": format!("{:x}", member.id),
+        "name": shown(member.name.as_bytes()),
+        "urls": member.client_ur_ls.iter().map(|url| shown(url.as_bytes())).collect::<Value>(),
+        "role": visit.map_or("unreachable", Visit::role),
+        "alarms": alarms,
+        "version": version.as_ref().ok(),
+        "version_error": version.as_ref().err(),
+        "error": load.as_ref().err(),
+    });
+
+    if let Some(visit) = visit.filter(|visit| visit.role() != "starting") {
+        json["lag"] = survey.lag_of(visit).into();
+        json["used_bytes"] = visit.used_bytes().into();
+        json["quota_bytes"] = visit.quota_bytes().unwrap_or(0).into();
+        json["round_trip_ms"] = serving(survey, member).map(|it| it.answers.round_trip.as_secs_f64() * 1e3).into();
     }
-}
-
-fn is_at(client: &Client, url: &str) -> bool {
-    client.endpoints().iter().any(|own| own.trim_start_matches("http://") == url.trim_start_matches("http://"))
-}
-
-/// Whether a client's endpoint is one of the member's client URLs.
-pub(crate) fn is_client_of(client: &Client, member: &pb::Member) -> bool {
-    member.client_ur_ls.iter().any(|url| is_at(client, url))
+    json
 }

@@ -1,15 +1,16 @@
 //! The commands that show what uses the store's space and which clients cause its load: `du`, `quota`, `top` and `ui`.
 //!
 //! In reading order: `du`, `quota`; `cluster` (asks all members), `load` (adds up their responses), `versions`, `top`;
-//! `ui` (serves the files in `page/`), `owner` (who may open them), `api`, `leases` and `samples` (answer the page's
-//! requests).
+//! `ui` (serves the files in `page/`), `owner` (who may open them), `api`, `leases`, `permissions` and `samples`
+//! (answer the page's requests).
 
 mod api;
-pub(super) mod cluster;
+mod cluster;
 pub(super) mod du;
 mod leases;
 mod load;
 mod owner;
+mod permissions;
 pub(super) mod quota;
 mod samples;
 pub(super) mod top;

@@ -45,7 +45,8 @@ fn sample(view: &Value, last: Option<&Value>, now_ms: i64) -> Value {
 
     // Treat the revision as unknown if no answering member has a leader: unreachable members may still be committing
     // writes.
-    let has_leader = members.iter().any(|member| member["role"] != "unreachable" && member["role"] != "no leader");
+    let has_leader =
+        members.iter().any(|member| matches!(member["role"].as_str(), Some("leader" | "follower" | "learner")));
     let revision = view["revision"].as_i64().filter(|_| has_leader);
     let revisions_per_second = last.and_then(|last| {
         let elapsed_ms = now_ms - last["at"].as_i64()?;

@@ -1,12 +1,13 @@
 //! Checks that all voters store the same keys, by comparing their HashKV at a common revision.
 
-use super::{Finding, Voter};
+use super::Voter;
+use crate::finding::{Check, Finding};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
 use mechi_client::Kind;
 use mechi_client::pb::HashKvResponse;
 use std::collections::{BTreeMap, BTreeSet};
 
-const CHECK: &str = "data";
+const CHECK: Check = Check::Data;
 
 /// The hashes of the voters at one revision.
 struct Compared {

@@ -3,13 +3,14 @@
 //! These items cannot be read at a fixed revision, so a concurrent change by a client may look like a difference
 //! between members. An item is therefore reported only if it differs in every attempt.
 
-use super::{Finding, Voter};
+use super::Voter;
+use crate::finding::{Check, Finding};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
 use crate::quoting::shown;
 use mechi_client::{Error, Kind};
 use std::collections::{BTreeMap, BTreeSet};
 
-const CHECK: &str = "users, leases";
+const CHECK: Check = Check::Items;
 
 /// One member's items. Maps each item's name to its contents, such as a user's roles or a role's permissions.
 type Items = BTreeMap<String, BTreeSet<String>>;

@@ -1,6 +1,7 @@
 //! Turns the members' responses into findings about versions, health, alarms, the list of members, and the size.
 
-use super::{Answer, Finding, name};
+use super::{Answer, name};
+use crate::finding::{Check, Finding};
 use crate::limits::CLUSTER_MEMBERS_MAX;
 use crate::printers::humanize::bytes;
 use mechi_client::pb::{AlarmType, Member};
@@ -17,9 +18,9 @@ const CLUSTER: &str = "cluster";
 /// The finding for an endpoint that does not answer.
 pub(super) fn silent(target: &str, why: &str) -> Finding {
     let fix = "see that it runs and has a quorum, and that --endpoints, --cacert, --cert, --key and --user=root fit. \
-               A Mechi that waits for the others answers no client. An etcd has no quorum once the others serve as \
+               An etcd has no quorum once the others serve as \
                Mechi: replace it, too";
-    Finding::fail(target, "health", format!("it does not serve: {why}"), fix)
+    Finding::fail(target, Check::Health, format!("it does not serve: {why}"), fix)
 }
 
 /// The finding for a listed member that does not answer.
@@ -28,7 +29,7 @@ pub(super) fn missing(member: &Member, why: &str) -> Finding {
         return silent(&name(member), why);
     }
     let fix = format!("start it, or `mechictl member remove {:x}`", member.id);
-    Finding::fail(&name(member), "health", "it was added, and has never started", fix)
+    Finding::fail(&name(member), Check::Health, "it was added, and has never started", fix)
 }
 
 /// Judges one member.
@@ -38,7 +39,7 @@ pub(super) fn member(member: &Member, answer: &Answer) -> [Finding; 2] {
 }
 
 fn version(target: &str, answer: &Answer) -> Finding {
-    const CHECK: &str = "version";
+    const CHECK: Check = Check::EtcdVersion;
     if answer.is_mechi {
         return Finding::pass(target, CHECK, "it is Mechi already");
     }
@@ -57,7 +58,7 @@ fn version(target: &str, answer: &Answer) -> Finding {
 }
 
 fn health(target: &str, answer: &Answer) -> Finding {
-    const CHECK: &str = "health";
+    const CHECK: Check = Check::Health;
     match answer.status.leader {
         0 => Finding::fail(target, CHECK, "it has no leader", "see that it reaches the other members"),
         _ if answer.status.is_learner => Finding::pass(target, CHECK, "it is a learner"),
@@ -72,7 +73,7 @@ pub(super) fn cluster(answers: &[Answer]) -> Vec<Finding> {
         return Vec::new();
     }
     let Some(first_voter) = answers.iter().find(|answer| !answer.status.is_learner) else {
-        return vec![Finding::fail(CLUSTER, "members", "only learners respond", "name a voter in --endpoints")];
+        return vec![Finding::fail(CLUSTER, Check::Members, "only learners respond", "name a voter in --endpoints")];
     };
 
     let mut findings = vec![members(first_voter, answers), alarms(answers)];
@@ -83,7 +84,7 @@ pub(super) fn cluster(answers: &[Answer]) -> Vec<Finding> {
 }
 
 fn alarms(answers: &[Answer]) -> Finding {
-    const CHECK: &str = "alarms";
+    const CHECK: Check = Check::Alarms;
     let is_raised =
         |kind: AlarmType| answers.iter().flat_map(|answer| &answer.alarms).any(|alarm| alarm.alarm == kind as i32);
 
@@ -108,12 +109,12 @@ fn size(answers: &[Answer]) -> Finding {
          member's free space",
         bytes(used_bytes)
     );
-    Finding::pass(CLUSTER, "size", reason)
+    Finding::pass(CLUSTER, Check::Size, reason)
 }
 
 /// Judges the list of members, by comparing all answers with that of the `first` voter.
 fn members(first: &Answer, answers: &[Answer]) -> Finding {
-    const CHECK: &str = "members";
+    const CHECK: Check = Check::Members;
     if answers.iter().any(|answer| answer.cluster != first.cluster) {
         return Finding::fail(CLUSTER, CHECK, "the endpoints are of different clusters", "correct --endpoints");
     }
@@ -138,8 +139,8 @@ fn members(first: &Answer, answers: &[Answer]) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict::{self, Fail, Pass, Warn};
     use super::*;
+    use crate::finding::Severity::{self, Critical as Fail, Pass, Warning as Warn};
     use mechi_client::pb::{AlarmMember, StatusResponse};
 
     fn answer(version: &str, voters: u64) -> Answer {
@@ -148,14 +149,14 @@ mod tests {
         Answer { status, members, ..Answer::default() }
     }
 
-    fn verdicts(answers: &[Answer]) -> Vec<Verdict> {
-        cluster(answers).iter().map(|finding| finding.verdict).collect()
+    fn verdicts(answers: &[Answer]) -> Vec<Severity> {
+        cluster(answers).iter().map(|finding| finding.severity).collect()
     }
 
     #[test]
     fn only_versions_whose_files_mechi_reads_pass() {
         let versions = ["3.3.27", "3.4.0", "3.7.0-rc.1", "3.8.0", "3.9.0", "3.40.1", "4.5.0", ""];
-        let found = versions.map(|version| member(&Member::default(), &answer(version, 1))[0].verdict);
+        let found = versions.map(|version| member(&Member::default(), &answer(version, 1))[0].severity);
         assert_eq!(found, [Fail, Pass, Pass, Pass, Fail, Fail, Fail, Fail]);
     }
 

@@ -1,8 +1,9 @@
 //! `migrate check`: whether Mechi can take over a running etcd cluster, and in which order to replace its members. It
 //! only reads.
 //!
-//! This file queries the members. Then, in reading order: `judge` checks their answers, `data` compares their keys,
-//! `items` compares their users and leases, `ports` checks their URLs and certificates, and `steps` lists what to do.
+//! This file takes a survey of the members. Then, in reading order: `judge` checks their answers, `data` compares their
+//! keys, `items` compares their users and leases, `ports` checks their URLs and certificates, and `steps` lists what to
+//! do.
 
 mod data;
 mod items;
@@ -10,14 +11,16 @@ mod judge;
 mod ports;
 mod steps;
 
-use super::security::report::{self, Finding, Verdict};
 use crate::call::Call;
 use crate::exit::{BAD_FEATURE, ERROR, Exit, bad_args};
+use crate::finding::{Finding, Severity, checklist};
 use crate::limits::MIGRATED_MEMBERS_MAX;
 use crate::output::{out, say, say_json};
 use crate::quoting::shown;
 use crate::session::Session;
 use crate::style;
+use crate::survey::visit::{Read, Visit};
+use crate::survey::{Survey, Surveyor, VISIT_SHARE};
 use mechi_client::pb::{AlarmMember, Member, StatusResponse};
 use mechi_client::{Error, Get, Kind, without_password};
 
@@ -66,26 +69,27 @@ pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::new(BAD_FEATURE, format!("{format} is not supported as output format")));
     }
 
-    let mut survey = Survey { session: &session, answers: Vec::new(), findings: Vec::new() };
-    survey.ask_endpoints(&call.endpoints()).await;
-    let members = survey.members()?;
+    // Each member gets the whole timeout, as a call of another command does.
+    let time_max = call.flags.duration("command-timeout").div_f64(VISIT_SHARE);
+    let surveyor = Surveyor::new(session.client.config().clone(), &[], time_max);
+    let survey = surveyor.map_err(|error| Exit::new(ERROR, session.error_message(&error)))?.survey().await;
 
-    let ports = ports::Ports::new(session.client.config());
-    for member in &members {
-        survey.check_member(member).await;
-        survey.findings.extend(ports.check(member).await);
+    let members = &survey.members;
+    if members.len() > MIGRATED_MEMBERS_MAX {
+        let why = format!("the cluster has {} members, and at most {MIGRATED_MEMBERS_MAX} are checked", members.len());
+        return Err(Exit::new(ERROR, why));
     }
 
-    let Survey { answers, mut findings, .. } = survey;
+    let (answers, mut findings) = check_members(&session, &survey).await;
     findings.extend(judge::cluster(&answers));
-    let voters = voters(&session, &members, &answers)?;
+    let voters = voters(&session, members, &answers)?;
     if voters.len() > 1 {
         findings.push(data::check(&voters).await);
         findings.push(items::check(&voters).await);
     }
 
-    let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Fail);
-    let steps = if has_failed { Vec::new() } else { steps::steps(&members, &answers) };
+    let has_failed = findings.iter().any(|finding| finding.severity == Severity::Critical);
+    let steps = if has_failed { Vec::new() } else { steps::steps(members, &answers) };
     print(&findings, &steps, format == "json");
 
     if has_failed { Err(Exit::new(ERROR, "the cluster is not ready for a takeover")) } else { Ok(()) }
@@ -94,83 +98,47 @@ pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
 /// The output with `-w json`.
 #[derive(serde::Serialize)]
 struct ReportJson<'a> {
-    checks: &'a [Finding],
+    checks: Vec<checklist::Line<'a>>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     steps: &'a [String],
 }
 
 fn print(findings: &[Finding], steps: &[String], is_json: bool) {
     if is_json {
-        say_json(ReportJson { checks: findings, steps });
+        say_json(ReportJson { checks: checklist::lines(findings), steps });
         return;
     }
 
-    out(report::text(findings, style::allowed(&std::io::stdout())) + "\n");
+    out(checklist::text(findings, style::allowed(&std::io::stdout())) + "\n");
     for (step, number) in steps.iter().zip(1..) {
         say!("{number}. {step}");
     }
 }
 
-/// Collects the members' answers: first at `--endpoints`, and then at the URLs of the members that are still missing.
-struct Survey<'a> {
-    session: &'a Session,
-    answers: Vec<Answer>,
-    findings: Vec<Finding>,
-}
-
-impl Survey<'_> {
-    async fn ask_endpoints(&mut self, endpoints: &[String]) {
-        for endpoint in endpoints {
-            match ask(self.session, endpoint).await {
-                Ok(answer) => self.answers.push(answer),
-                Err(why) => self.findings.push(judge::silent(&without_password(endpoint), &why)),
+/// Judges each endpoint that does not serve, and each member. Also returns the answers of those that serve.
+async fn check_members(session: &Session, survey: &Survey) -> (Vec<Answer>, Vec<Finding>) {
+    let (mut answers, mut findings) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    for visit in survey.visits.iter().filter(|visit| visit.answers.status.is_some() || survey.is_configured(visit)) {
+        match answer(session, visit).await {
+            Ok(answer) => answers.push(answer),
+            Err(why) if survey.is_configured(visit) => {
+                findings.push(judge::silent(&without_password(visit.url()), &why))
             }
+            Err(why) => failures.push((visit.id(), why)),
         }
     }
 
-    /// The members, as the first voter that has answered lists them.
-    fn members(&self) -> Result<Vec<Member>, Exit> {
-        let Some(voter) = self.answers.iter().find(|answer| !answer.status.is_learner) else { return Ok(Vec::new()) };
-
-        let count = voter.members.len();
-        if count > MIGRATED_MEMBERS_MAX {
-            let why = format!("the cluster has {count} members, and at most {MIGRATED_MEMBERS_MAX} are checked");
-            return Err(Exit::new(ERROR, why));
+    let ports = ports::Ports::new(session.client.config());
+    for member in &survey.members {
+        let failure = failures.iter().find(|(id, _)| *id == Some(member.id)).map(|(_, why)| why.clone());
+        match answers.iter().find(|answer| answer.id == member.id) {
+            Some(answer) => findings.extend(judge::member(member, answer)),
+            None => findings.push(judge::missing(member, &failure.unwrap_or_else(|| survey.why_not_serving(member)))),
         }
-        Ok(voter.members.clone())
+        findings.extend(ports.check(member).await);
     }
-
-    async fn check_member(&mut self, member: &Member) {
-        if let Some(answer) = self.answers.iter().find(|answer| answer.id == member.id) {
-            self.findings.extend(judge::member(member, answer));
-            return;
-        }
-
-        match ask_member(self.session, member).await {
-            Ok(answer) => {
-                self.findings.extend(judge::member(member, &answer));
-                self.answers.push(answer);
-            }
-            Err(why) => self.findings.push(judge::missing(member, &why)),
-        }
-    }
-}
-
-/// Asks a member at the first of its client URLs that leads to it. Fails with the last URL's reason.
-async fn ask_member(session: &Session, member: &Member) -> Result<Answer, String> {
-    // If the user connects with TLS, skip URLs without TLS, so that the password is never sent in the clear.
-    let config = session.client.config();
-    let needs_tls = config.tls.is_some() || config.endpoints.iter().any(|url| url.starts_with("https://"));
-
-    let mut why = "it has no client URL that is as secure as --endpoints".to_owned();
-    for url in member.client_ur_ls.iter().filter(|url| !needs_tls || url.starts_with("https://")) {
-        match ask(session, url).await {
-            Ok(answer) if answer.id == member.id => return Ok(answer),
-            Ok(_) => why = format!("another member responds at {}", without_password(url)),
-            Err(error) => why = error,
-        }
-    }
-    Err(why)
+    (answers, findings)
 }
 
 /// The voters that have answered, and run etcd.
@@ -185,31 +153,28 @@ fn voters<'a>(session: &Session, members: &[Member], answers: &'a [Answer]) -> R
     Ok(voters)
 }
 
-/// Asks the member at an endpoint.
+/// Completes what a visit has found.
 ///
 /// # Errors
 ///
 /// The member does not respond, or has no quorum.
-async fn ask(session: &Session, endpoint: &str) -> Result<Answer, String> {
-    let client = session.at(endpoint).map_err(|exit| exit.message.unwrap_or_default())?.client;
+async fn answer(session: &Session, visit: &Visit) -> Result<Answer, String> {
     let describe = |error| session.error_message(&error);
+    let why_not = || visit.error().map_or_else(|| visit.why_not_serving(), |error| session.error_message(error));
 
-    let status = client.status().await.map_err(describe)?;
+    let status = visit.answers.status.clone().ok_or_else(why_not)?;
     let header = status.header.unwrap_or_default();
-    let id = header.member_id;
-    let cluster = header.cluster_id;
+    let (id, cluster) = (header.member_id, header.cluster_id);
     // A learner would refuse the remaining calls.
     if status.is_learner {
         return Ok(Answer { id, cluster, status, ..Answer::default() });
     }
-
-    // Make a linearizable read first, so that the member has applied all membership changes. "Permission denied" is as
-    // good as a success, since it also requires a quorum.
-    if let Err(error) = client.get_with(Get::key("health")).await
-        && error.kind() != Kind::PermissionDenied
-    {
-        return Err(describe(error));
+    if !matches!(visit.answers.read, Read::Confirmed) {
+        return Err(why_not());
     }
+
+    // After the visit's linearizable read, the member has applied all changes of the membership.
+    let (client, endpoint) = (&visit.client, visit.url());
     let mut members = client.member_list(false).await.map_err(describe)?.members;
     members.sort_by_key(|member| member.id);
     let alarms = client.alarms().await.map_err(describe)?.alarms;

@@ -1,9 +1,10 @@
 //! Finds the URLs and certificates of a member that etcd accepts and Mechi does not. It makes handshakes, and sends no
 //! request.
 
-use super::super::security::endpoint::{address_and_host, is_remote_without_tls};
-use super::super::security::probe::{self, Secure};
-use super::{Finding, name};
+use super::name;
+use crate::finding::{Check, Finding};
+use crate::survey::probe::{self, Secure};
+use crate::survey::urls::{address_and_host, is_remote_without_tls};
 use mechi_client::pb::Member;
 use mechi_client::{Config, without_password};
 use mechi_pki::{Certificate, Refusal, Roots, Usage, file};
@@ -20,11 +21,10 @@ enum Side {
 }
 
 impl Side {
-    /// The name of the check in a finding.
-    fn check(self) -> &'static str {
+    fn check(self) -> Check {
         match self {
-            Self::Client => "client URL",
-            Self::Peer => "peer URL",
+            Self::Client => Check::ClientUrl,
+            Self::Peer => Check::PeerUrl,
         }
     }
 
@@ -58,7 +58,7 @@ impl Ports {
         for (side, urls) in [(Side::Client, &member.client_ur_ls), (Side::Peer, &member.peer_ur_ls)] {
             for url in urls {
                 let mut finding = self.url(&name(member), side, url).await;
-                finding.reason = format!("{}: {}", without_password(url), finding.reason);
+                finding.text = format!("{}: {}", without_password(url), finding.text);
                 findings.push(finding);
             }
         }
@@ -156,8 +156,8 @@ fn no_handshake(target: &str, side: Side, error: &io::Error) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
     use super::*;
+    use crate::finding::Severity;
 
     #[tokio::test]
     async fn a_peer_url_that_takes_no_connection_fails() {
@@ -165,9 +165,9 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let url = format!("http://{}", socket.local_addr().unwrap());
-        assert_eq!(ports.url("m1", Side::Peer, &url).await.verdict, Verdict::Fail);
+        assert_eq!(ports.url("m1", Side::Peer, &url).await.severity, Severity::Critical);
 
         let _listener = socket.listen(1).unwrap();
-        assert_eq!(ports.url("m1", Side::Peer, &url).await.verdict, Verdict::Pass);
+        assert_eq!(ports.url("m1", Side::Peer, &url).await.severity, Severity::Pass);
     }
 }

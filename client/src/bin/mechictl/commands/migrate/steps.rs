@@ -1,6 +1,7 @@
 //! The order in which to replace the members.
 
 use super::{Answer, name};
+use crate::printers::humanize::bytes;
 use mechi_client::pb::Member;
 
 /// Returns the instructions for the takeover. All members must have answered.
@@ -22,6 +23,8 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
         "Save a snapshot: `mechictl snapshot save before.db`.".to_owned(),
         "On each member, run `mechi prepare before.db` with etcd's flags and variables, and correct what it reports."
             .to_owned(),
+        quota(answers),
+        "If Patroni uses this cluster, run `patronictl pause`. Otherwise it may demote its primary.".to_owned(),
     ];
     for (member, replaced_count) in order.into_iter().zip(1..) {
         let effect = effect(replaced_count, voter_count);
@@ -29,12 +32,23 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
     }
 
     steps.push("Check the cluster: `mechictl endpoint health --cluster`.".to_owned());
+    steps.push("If you have paused Patroni, run `patronictl resume`.".to_owned());
     steps.push(
         "If etcd came from a package, move each member to Mechi's own unit and directory before you remove that \
          package, which may delete the data."
             .to_owned(),
     );
     steps
+}
+
+/// The step that warns of a higher quota. Before 3.6, etcd does not tell its own.
+fn quota(answers: &[Answer]) -> String {
+    let told = answers.iter().map(|answer| answer.status.db_size_quota).filter(|quota| *quota > 0).min();
+    let now = told.map_or_else(|| "2 GB by default".to_owned(), |quota| bytes(quota.unsigned_abs()));
+    format!(
+        "etcd's quota is {now}. Without --quota-backend-bytes, Mechi's rises to what the disk holds. Set that flag if \
+         other programs share the disk."
+    )
 }
 
 /// Describes the cluster's state after `replaced_count` members have been replaced.

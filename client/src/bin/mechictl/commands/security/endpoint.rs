@@ -1,14 +1,16 @@
 //! Checks an endpoint: what its port accepts, and what the server says about users and members.
 
-use super::probe::{self, Secure};
-use super::report::Finding;
+use super::lockout::Clients;
+use crate::finding::{Check, Finding};
 use crate::limits::CERTIFICATE_TIME_LEFT_MIN;
 use crate::log;
 use crate::session::etcdctl_message;
+use crate::survey::probe::{self, Secure};
+use crate::survey::urls::{address_and_host, is_remote_without_tls};
+use crate::survey::visit::Visit;
 use mechi_client::pb::Member;
 use mechi_client::{Client, Config, Error, Kind, without_password};
 use mechi_pki::Certificate;
-use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A part of the client's error for a certificate that it does not trust.
@@ -20,17 +22,15 @@ const INSECURE_PEERS: &str = "mechi.v1.InsecurePeers";
 /// Text in a finding's reason that marks a check that could not be made. [`is_unknown`] looks for it.
 const UNKNOWN: &str = "not known:";
 
-const ENCRYPTION: &str = "encryption";
-const CLIENT_CERTIFICATES: &str = "client certificates";
-const AUTHENTICATION: &str = "authentication";
-const URLS: &str = "advertised URLs";
+const ENCRYPTION: Check = Check::Encryption;
+const CLIENT_CERTIFICATES: Check = Check::RequiredCertificates;
+const AUTHENTICATION: Check = Check::Authentication;
+const URLS: Check = Check::AdvertisedUrls;
 
 const USE_TLS: &str = "start the member with --cert-file, --key-file and https:// URLs; `mechi certs` makes the files";
-const REQUIRE_CERTIFICATES: &str = "start the member with --client-cert-auth and --trusted-ca-file";
-const ENABLE_USERS: &str = "`mechictl user add root`, `mechictl user grant-role root root`, `mechictl auth enable`";
 
 /// What was found out about an endpoint.
-struct Observation {
+pub(super) struct Observation {
     /// Whether it is on this machine's loopback or a unix socket.
     is_local: bool,
     /// Whether the port serves HTTP/2 without TLS.
@@ -51,26 +51,26 @@ struct Server {
     members: Result<Vec<Member>, String>,
     /// Whether the server reports that it runs with `--insecure-peers`.
     insecure_peers: bool,
+    visit: Option<Visit>,
 }
 
 impl Server {
     /// The result for a server that could not be queried.
     fn unknown(why: String) -> Self {
-        Self { certificate_error: None, is_auth_enabled: Err(why), members: Ok(Vec::new()), insecure_peers: false }
+        Self {
+            certificate_error: None,
+            is_auth_enabled: Err(why),
+            members: Ok(Vec::new()),
+            insecure_peers: false,
+            visit: None,
+        }
     }
 }
 
-/// Checks an endpoint. The time is bounded by the timeouts of `config`.
-pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
-    let target = without_password(endpoint);
-    match observe(config, endpoint, &target).await {
-        Ok(seen) => judge(&target, &seen),
-        Err(finding) => vec![finding],
-    }
-}
-
-/// Probes an endpoint's port, and asks its server. Fails with a finding about `target` if no server answers there.
-async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Observation, Finding> {
+/// Probes an endpoint's port, and asks its server. Fails with a finding if no server answers there. The time is bounded
+/// by the timeouts of `config`.
+pub(super) async fn observe(config: &Config, endpoint: &str) -> Result<Observation, Finding> {
+    let target = &without_password(endpoint);
     if endpoint.starts_with("unix") {
         let secure = Err("a unix socket".to_owned());
         let server = ask(config.clone(), endpoint.to_owned()).await;
@@ -124,25 +124,7 @@ fn remove_secrets(config: &mut Config) {
 
 /// Whether a finding says that its check could not be made.
 pub(super) fn is_unknown(finding: &Finding) -> bool {
-    [AUTHENTICATION, URLS].contains(&finding.check) && finding.reason.contains(UNKNOWN)
-}
-
-/// Returns an endpoint's `host:port`, with the scheme's default port if it has none, and the host alone.
-pub(crate) fn address_and_host(endpoint: &str) -> (String, String) {
-    let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
-    let authority = rest.trim_end_matches('/');
-    let (host, address) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
-        Some((host, _)) => (host, authority.to_owned()),
-        None => (authority, format!("{authority}:{}", if scheme == "https" { 443 } else { 80 })),
-    };
-    (address, host.trim_matches(['[', ']']).to_owned())
-}
-
-/// Whether a URL has no TLS and is not on loopback.
-pub(crate) fn is_remote_without_tls(url: &str) -> bool {
-    let (_, host) = address_and_host(url);
-    let is_loopback = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
-    url.starts_with("http://") && !is_loopback
+    [AUTHENTICATION, URLS].contains(&finding.check) && finding.text.contains(UNKNOWN)
 }
 
 /// Asks the server about users and members. If its certificate is not trusted, we connect anyway, but send no password
@@ -168,11 +150,13 @@ async fn ask(mut config: Config, url: String) -> Server {
         Err(error) if proves_authentication(&error) => Ok(true),
         Err(error) => Err(etcdctl_message(&error)),
     };
-    let members = client.member_list(false).await.map(|list| list.members).map_err(|error| etcdctl_message(&error));
+    let visit = Visit::make(client.clone(), client.config().request_timeout.expect("the command has set one")).await;
+    let why_unknown = || visit.error().map_or_else(|| visit.why_not_serving(), etcdctl_message);
+    let members = Some(visit.members()).filter(|members| !members.is_empty()).ok_or_else(why_unknown);
 
     let responds = members.is_ok() || is_auth_enabled.is_ok();
     let insecure_peers = responds && client.health_check(INSECURE_PEERS.to_owned()).await.is_ok();
-    Server { certificate_error, is_auth_enabled, members, insecure_peers }
+    Server { certificate_error, is_auth_enabled, members, insecure_peers, visit: Some(visit) }
 }
 
 /// Whether an error is a refusal by the server's authentication.
@@ -184,26 +168,30 @@ fn proves_authentication(error: &Error) -> bool {
 }
 
 impl Observation {
+    pub(super) fn visit(&self) -> Option<&Visit> {
+        self.server.visit.as_ref()
+    }
+
     fn requires_client_certificate(&self) -> bool {
         self.secure.as_ref().is_ok_and(|secure| secure.asks_for_certificate && !secure.serves_anyone)
     }
 }
 
 /// All findings about one endpoint.
-fn judge(target: &str, seen: &Observation) -> Vec<Finding> {
-    let mut findings = vec![encryption(target, seen)];
+pub(super) fn judge(target: &str, seen: &Observation, clients: &Clients) -> Vec<Finding> {
+    let mut findings = vec![encryption(target, seen, clients)];
     if let Ok(secure) = &seen.secure {
         findings.push(tls_versions(target, seen));
         findings.push(certificate(target, &secure.certificate, seen.server.certificate_error.as_deref()));
-        findings.push(client_certificates(target, seen));
+        findings.push(client_certificates(target, seen, clients));
     }
-    findings.push(authentication(target, seen));
+    findings.push(authentication(target, seen, clients));
 
     if seen.server.insecure_peers {
         let reason = "the member runs with --insecure-peers: every machine that reaches a peer URL without \
                       certificates can read and change all keys";
         let fix = "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file instead; `mechi certs` makes the files";
-        findings.push(Finding::fail(target, "peer certificates", reason, fix));
+        findings.push(Finding::fail(target, Check::PeerCertificates, reason, fix));
     }
 
     match &seen.server.members {
@@ -217,40 +205,53 @@ fn judge(target: &str, seen: &Observation) -> Vec<Finding> {
 }
 
 fn tls_versions(target: &str, seen: &Observation) -> Finding {
-    const CHECK: &str = "TLS versions";
+    const CHECK: Check = Check::TlsVersions;
     if seen.accepts_old_tls {
-        Finding::fail(target, CHECK, "TLS 1.1 or older is accepted", "--tls-min-version=TLS1.2")
+        Finding::fail(
+            target,
+            CHECK,
+            "TLS 1.1 or older is accepted",
+            "this locks out clients that know only those versions: --tls-min-version=TLS1.2",
+        )
     } else {
         Finding::pass(target, CHECK, "only TLS 1.2 and newer are accepted")
     }
 }
 
-fn client_certificates(target: &str, seen: &Observation) -> Finding {
+fn client_certificates(target: &str, seen: &Observation, clients: &Clients) -> Finding {
     if seen.requires_client_certificate() {
         Finding::pass(target, CLIENT_CERTIFICATES, "they are required")
     } else if seen.server.is_auth_enabled == Ok(true) {
-        Finding::warn(target, CLIENT_CERTIFICATES, "they are not required: a password is enough", REQUIRE_CERTIFICATES)
+        Finding::warn(
+            target,
+            CLIENT_CERTIFICATES,
+            "they are not required: a password is enough",
+            clients.require_certificates(),
+        )
     } else {
-        Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", REQUIRE_CERTIFICATES)
+        Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", clients.require_certificates())
     }
 }
 
 /// Checks whether authentication is enabled. If it is off, this only warns as long as client certificates or a local
 /// address keep strangers out.
-fn authentication(target: &str, seen: &Observation) -> Finding {
+fn authentication(target: &str, seen: &Observation, clients: &Clients) -> Finding {
     let open_to = |clients: &str| format!("it is off: {clients} can read and change all keys");
 
     match &seen.server.is_auth_enabled {
         Ok(true) => Finding::pass(target, AUTHENTICATION, "it is enabled"),
         Ok(false) if seen.requires_client_certificate() => {
-            Finding::warn(target, AUTHENTICATION, open_to("every client with a certificate"), ENABLE_USERS)
+            Finding::warn(target, AUTHENTICATION, open_to("every client with a certificate"), clients.enable_users())
         }
         Ok(false) if seen.is_local => {
-            Finding::warn(target, AUTHENTICATION, open_to("every program on this machine"), ENABLE_USERS)
+            Finding::warn(target, AUTHENTICATION, open_to("every program on this machine"), clients.enable_users())
         }
-        Ok(false) => {
-            Finding::fail(target, AUTHENTICATION, open_to("every machine that reaches the port"), ENABLE_USERS)
-        }
+        Ok(false) => Finding::fail(
+            target,
+            AUTHENTICATION,
+            open_to("every machine that reaches the port"),
+            clients.enable_users(),
+        ),
         Err(why) => {
             let fix = "name a client certificate with --cert and --key";
             Finding::warn(target, AUTHENTICATION, format!("it is {UNKNOWN} {why}"), fix)
@@ -258,27 +259,27 @@ fn authentication(target: &str, seen: &Observation) -> Finding {
     }
 }
 
-fn encryption(target: &str, seen: &Observation) -> Finding {
+fn encryption(target: &str, seen: &Observation, clients: &Clients) -> Finding {
     match &seen.secure {
         Ok(_) if seen.is_plain => {
-            let fix = "remove the http:// URL of this port from --listen-client-urls";
+            let fix = clients.require_tls("remove the http:// URL of this port from --listen-client-urls");
             Finding::fail(target, ENCRYPTION, "the port also serves connections without TLS", fix)
         }
         Ok(secure) => Finding::pass(target, ENCRYPTION, secure.version),
         Err(_) if seen.is_local => {
             let reason = "there is no TLS, which is safe only if other machines cannot reach the member";
-            Finding::warn(target, ENCRYPTION, reason, USE_TLS)
+            Finding::warn(target, ENCRYPTION, reason, clients.require_tls(USE_TLS))
         }
         Err(_) => {
             let reason = "there is no TLS: any machine on the way can read and change requests, and take passwords";
-            Finding::fail(target, ENCRYPTION, reason, USE_TLS)
+            Finding::fail(target, ENCRYPTION, reason, clients.require_tls(USE_TLS))
         }
     }
 }
 
 /// Checks the server's certificate; `certificate_error` is why the client does not trust it.
 fn certificate(target: &str, der: &[u8], certificate_error: Option<&str>) -> Finding {
-    const CHECK: &str = "certificate";
+    const CHECK: Check = Check::Certificate;
     match certificate_error {
         Some(why) => {
             Finding::fail(target, CHECK, why, "name the CA that issued it with --cacert; `mechi certs` has one")
@@ -288,7 +289,7 @@ fn certificate(target: &str, der: &[u8], certificate_error: Option<&str>) -> Fin
 }
 
 /// Checks until when a certificate is valid.
-pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
+pub(super) fn expiry(target: &str, check: Check, der: &[u8]) -> Finding {
     const FIX: &str = "`mechi certs renew`, and replace the member's files";
     let Ok(parsed) = Certificate::parse(der) else {
         return Finding::fail(target, check, "the certificate is malformed", FIX);
@@ -334,9 +335,9 @@ mod tests {
 
     /// The verdict of each check.
     fn verdicts(seen: &Observation) -> String {
-        let findings = judge("e", seen);
+        let findings = judge("e", seen, &Clients::default());
         let verdicts: Vec<String> =
-            findings.iter().map(|finding| format!("{} {:?}", finding.check, finding.verdict)).collect();
+            findings.iter().map(|finding| format!("{} {:?}", finding.check.name(), finding.severity)).collect();
         verdicts.join(", ")
     }
 
@@ -346,6 +347,7 @@ mod tests {
             is_auth_enabled: Ok(is_auth_enabled),
             members: Ok(Vec::new()),
             insecure_peers: false,
+            visit: None,
         }
     }
 
@@ -362,9 +364,9 @@ mod tests {
             accepts_old_tls: false,
             server: server(is_auth_enabled),
         };
-        assert_eq!(verdicts(&plain(false, false)), "encryption Fail, authentication Fail");
-        assert_eq!(verdicts(&plain(false, true)), "encryption Fail, authentication Pass");
-        assert_eq!(verdicts(&plain(true, false)), "encryption Warn, authentication Warn");
+        assert_eq!(verdicts(&plain(false, false)), "encryption Critical, authentication Critical");
+        assert_eq!(verdicts(&plain(false, true)), "encryption Critical, authentication Pass");
+        assert_eq!(verdicts(&plain(true, false)), "encryption Warning, authentication Warning");
     }
 
     #[test]
@@ -378,19 +380,19 @@ mod tests {
         };
         let rows = [
             (tls(false, true, false), "Pass", "Pass", "Pass"),
-            (tls(false, false, false), "Pass", "Pass", "Warn"),
-            (tls(true, true, false), "Pass", "Warn", "Pass"),
-            (tls(true, false, true), "Fail", "Fail", "Warn"),
+            (tls(false, false, false), "Pass", "Pass", "Warning"),
+            (tls(true, true, false), "Pass", "Warning", "Pass"),
+            (tls(true, false, true), "Critical", "Critical", "Warning"),
         ];
         for (seen, versions, certificates, users) in rows {
             let wanted = format!(
-                "encryption Pass, TLS versions {versions}, certificate Fail, client certificates {certificates}, \
+                "encryption Pass, TLS versions {versions}, certificate Critical, client certificates {certificates}, \
                  authentication {users}"
             );
             assert_eq!(verdicts(&seen), wanted);
         }
         let both = Observation { is_plain: true, ..tls(false, true, false) };
-        assert!(verdicts(&both).starts_with("encryption Fail"));
+        assert!(verdicts(&both).starts_with("encryption Critical"));
     }
 
     #[test]
@@ -403,22 +405,10 @@ mod tests {
         };
         let fails = |client, peer| {
             let findings = urls(&member(client, peer));
-            findings.iter().filter(|finding| finding.verdict == super::super::report::Verdict::Fail).count()
+            findings.iter().filter(|finding| finding.severity == crate::finding::Severity::Critical).count()
         };
         assert_eq!(fails("http://127.0.0.1:2379", "http://[::1]:2380"), 0);
         assert_eq!(fails("https://10.0.0.1:2379", "unix:///run/m1"), 0);
         assert_eq!(fails("http://10.0.0.1:2379", "http://m1.example.com:2380"), 2);
-    }
-
-    #[test]
-    fn an_endpoint_is_an_address_and_a_host() {
-        for (endpoint, address, host) in [
-            ("a:1", "a:1", "a"),
-            ("https://a/", "a:443", "a"),
-            ("http://[::1]:2379", "[::1]:2379", "::1"),
-            ("http://[::1]", "[::1]:80", "::1"),
-        ] {
-            assert_eq!(address_and_host(endpoint), (address.to_owned(), host.to_owned()), "{endpoint}");
-        }
     }
 }

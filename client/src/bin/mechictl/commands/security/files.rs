@@ -1,7 +1,7 @@
 //! Checks files on this machine: the read permissions of a member's data and keys, and the expiry of certificates.
 
 use super::endpoint::expiry;
-use super::report::Finding;
+use crate::finding::{Check, Finding};
 use crate::limits::CHECKED_FILES_MAX;
 use mechi_pki::file::{CERTIFICATE, PRIVATE_KEY, blocks};
 use std::fs::{self, DirEntry, Metadata};
@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-const MODE: &str = "file mode";
+const MODE: Check = Check::FileMode;
 
 /// Checks a member's data directory, and the keys in it.
 pub(super) fn data_dir(path: &Path) -> Vec<Finding> {
@@ -97,7 +97,7 @@ fn check(path: &Path) -> Vec<Finding> {
         if pem.label.ends_with(PRIVATE_KEY) {
             findings.push(key_mode(&target, &metadata));
         } else if pem.label == CERTIFICATE {
-            findings.push(expiry(&target, "certificate", &pem.der));
+            findings.push(expiry(&target, Check::Certificate, &pem.der));
         }
     }
     findings

@@ -2,18 +2,19 @@
 //!
 //! It connects to the endpoints that the user names, and to nothing else.
 
-pub(super) mod endpoint;
+mod endpoint;
 mod files;
-pub(super) mod probe;
-pub(super) mod report;
+mod lockout;
 
 use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, BAD_FEATURE, ERROR, Exit};
+use crate::finding::{Finding, Severity, checklist};
 use crate::output::{out, say_json};
 use crate::session::{self, etcdctl_message};
 use crate::style;
-use mechi_client::{Client, Config};
-use report::{Finding, Verdict};
+use futures_util::future::join_all;
+use lockout::Clients;
+use mechi_client::{Client, Config, without_password};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -40,12 +41,12 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     findings.extend(check_files(call));
 
     if is_json {
-        say_json(&findings);
+        say_json(checklist::lines(&findings));
     } else {
-        out(report::text(&findings, style::allowed(&std::io::stdout())));
+        out(checklist::text(&findings, style::allowed(&std::io::stdout())));
     }
 
-    if findings.iter().any(|finding| finding.verdict == Verdict::Fail) {
+    if findings.iter().any(|finding| finding.severity == Severity::Critical) {
         return Err(Exit::silent(ERROR));
     }
     if findings.iter().any(endpoint::is_unknown) {
@@ -56,15 +57,16 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
 
 /// Checks all endpoints at once. The findings are in the order of the endpoints.
 async fn check_endpoints(config: &Config) -> Vec<Finding> {
-    let mut tasks = Vec::new();
-    for url in config.endpoints.clone() {
-        let config = config.clone();
-        tasks.push(tokio::spawn(async move { endpoint::check(&config, &url).await }));
-    }
+    let observations = join_all(config.endpoints.iter().map(|url| endpoint::observe(config, url))).await;
+    let clients = Clients::of(observations.iter().flatten().filter_map(endpoint::Observation::visit));
 
     let mut findings = Vec::new();
-    for task in tasks {
-        for finding in task.await.expect("no task panics or is aborted") {
+    for (url, observation) in config.endpoints.iter().zip(&observations) {
+        let of_endpoint = match observation {
+            Ok(seen) => endpoint::judge(&without_password(url), seen, &clients),
+            Err(finding) => vec![finding.clone()],
+        };
+        for finding in of_endpoint {
             // Each endpoint lists all members, so findings can repeat.
             if !findings.contains(&finding) {
                 findings.push(finding);

@@ -1,12 +1,12 @@
 //! Checks whether this client can reach the members: its endpoints, TLS settings and login. In all checks, `ctl` is the
 //! program's name with its connection flags, with which suggested commands begin.
 
-use super::super::finding::{Cause, Finding, listed};
-use super::super::obstacle::Obstacle;
-use super::super::survey::Survey;
-use super::super::visit::{Read, Visit, is_about_login, now_seconds};
-use super::show_log;
-use crate::commands::security::endpoint::address_and_host;
+use super::members::START;
+use crate::finding::{Check, Finding, listed};
+use crate::survey::obstacle::Obstacle;
+use crate::survey::urls::address_and_host;
+use crate::survey::visit::{Read, Visit, is_about_login};
+use crate::survey::{Survey, now_seconds};
 use mechi_client::{Config, Error, Kind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,13 +30,14 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     findings.extend(absent_endpoints(survey, ctl));
     findings.extend(login(survey));
     findings.extend(missing_metrics(survey, ctl));
+    findings.extend(hidden_members(survey));
     findings
 }
 
 pub(super) fn two_clusters(survey: &Survey) -> Option<Finding> {
     let clusters = clusters_by_id(survey).or_else(|| clusters_by_members(survey))?;
     let text = format!("the endpoints belong to different clusters: {}", clusters.join("; "));
-    let finding = Finding::critical(Cause::TwoClusters, text)
+    let finding = Finding::critical(Check::TwoClusters, text)
         .advise("If they are meant to be separate, name only one cluster's members in --endpoints")
         .advise(
             "Otherwise clients write to both. Stop the members of the one that was started by mistake, and keep their \
@@ -95,7 +96,7 @@ fn peer_urls(survey: &Survey, ctl: &str) -> Option<Finding> {
 
     let text = format!("--endpoints has {}, where members serve only each other", listed(&urls));
     let advice = "Use the members' client URLs, not their peer URLs";
-    Some(Finding::warning(Cause::Endpoint, text).suggest(advice, format!("{ctl} member list -w table")))
+    Some(Finding::warning(Check::Endpoint, text).suggest(advice, format!("{ctl} member list -w table")))
 }
 
 /// The finding for a failed handshake. Returns `None` for an expired certificate, which the module `certificates`
@@ -103,26 +104,26 @@ fn peer_urls(survey: &Survey, ctl: &str) -> Option<Finding> {
 fn refused_handshake(survey: &Survey, obstacle: &Obstacle, urls: &str) -> Option<Finding> {
     Some(match obstacle {
         Obstacle::NeedsTls => {
-            Finding::critical(Cause::Scheme, format!("TLS is required at {urls}, and this client connects without it"))
+            Finding::critical(Check::Scheme, format!("TLS is required at {urls}, and this client connects without it"))
                 .advise("Write the endpoints with https://, and pass --cacert, --cert and --key")
         }
         Obstacle::HasNoTls => {
-            Finding::critical(Cause::Scheme, format!("there is no TLS at {urls}, and this client asks for it"))
+            Finding::critical(Check::Scheme, format!("there is no TLS at {urls}, and this client asks for it"))
                 .advise("Check the port. If the cluster is meant to run without TLS, write the endpoints with http://")
         }
         Obstacle::UnknownIssuer => {
             let text = format!("the certificate at {urls} is from a CA that this client does not trust");
-            Finding::critical(Cause::UntrustedServer, text).advise(
+            Finding::critical(Check::UntrustedServer, text).advise(
                 "Pass the members' CA as --cacert. With `mechi certs`, it is members-ca.crt in the client's folder",
             )
         }
         Obstacle::WrongHost(hosts) => {
             let text = format!("the certificate at {urls} is not for that host, only for {}", listed(hosts));
-            Finding::critical(Cause::UntrustedServer, text)
+            Finding::critical(Check::UntrustedServer, text)
                 .advise("Use one of those hosts in --endpoints, or give the member a certificate that names this one")
         }
         Obstacle::ServerCertificate(why) => {
-            Finding::critical(Cause::UntrustedServer, format!("the certificate at {urls} is refused: {why}"))
+            Finding::critical(Check::UntrustedServer, format!("the certificate at {urls} is refused: {why}"))
                 .advise("If that names a date, check this machine's clock. Otherwise replace that certificate")
         }
         Obstacle::ClientCertificate(alert) => return refused_certificate(survey, alert, urls),
@@ -134,7 +135,7 @@ fn refused_certificate(survey: &Survey, alert: &str, urls: &str) -> Option<Findi
     let Some(own) = &survey.own_certificate else {
         let text = format!("a client certificate is required at {urls}, and this client has none");
         let advice = "Pass --cert and --key. `mechi certs add-client NAME` makes them";
-        return Some(Finding::critical(Cause::RefusedCertificate, text).advise(advice));
+        return Some(Finding::critical(Check::RefusedCertificate, text).advise(advice));
     };
     if own.not_after < now_seconds() as i64 {
         return None;
@@ -156,7 +157,7 @@ fn refused_certificate(survey: &Survey, alert: &str, urls: &str) -> Option<Findi
         }
     };
     let text = format!("this client's certificate, {}, is refused at {urls} with {alert}: {why}", own.subject);
-    Some(Finding::critical(Cause::RefusedCertificate, text).advise(advice))
+    Some(Finding::critical(Check::RefusedCertificate, text).advise(advice))
 }
 
 /// Reports the endpoints at which nothing answers. If a known member is missing, the module `members` reports that
@@ -183,26 +184,25 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
         let clause = |visit: &&Visit| Some(format!("{} {}", visit.url(), visit.obstacle()?));
         Vec::from_iter(absent.iter().filter_map(clause)).join("; ")
     };
-    let start = format!("sudo systemctl start {}", survey.systemd_unit());
 
     // Every listed member has answered elsewhere, so these endpoints are wrong.
     if survey.has_member_list() {
-        let finding = Finding::warning(Cause::Endpoint, format!("an endpoint leads to no member: {clauses}"));
+        let finding = Finding::warning(Check::Endpoint, format!("an endpoint leads to no member: {clauses}"));
         return Some(
             finding.suggest("Put only the members' client URLs into --endpoints", format!("{ctl} member list")),
         );
     }
 
     let finding = if absent.len() == survey.visits.len() {
-        Finding::critical(Cause::NoMember, format!("no member answers: {clauses}")).advise(
+        Finding::critical(Check::NoMember, format!("no member answers: {clauses}")).advise(
             "Check that --endpoints or ETCDCTL_ENDPOINTS has the members' client URLs, and not their peer URLs (port \
              2380 by default). Name all of them, since the others may run",
         )
     } else {
-        Finding::warning(Cause::MemberDown, format!("a member does not answer: {clauses}"))
+        Finding::warning(Check::MemberDown, format!("a member does not answer: {clauses}"))
     };
-    let finding = finding.suggest_on(&urls, "If the member is stopped, start it", start);
-    Some(finding.suggest_on(&urls, "If it does not start or does not answer, its log says why", show_log(survey)))
+    let finding = finding.advise_on(&urls, START);
+    Some(finding.advise_on(&urls, "If it does not start or does not answer, its log says why"))
 }
 
 fn login(survey: &Survey) -> Option<Finding> {
@@ -236,7 +236,20 @@ pub(in super::super) fn refused_login(config: &Config, error: &Error) -> Finding
         }
         _ => ("authentication is enabled, and this client names no known user".to_owned(), name_user),
     };
-    Finding::critical(Cause::Login, text).advise(advice)
+    Finding::critical(Check::Login, text).advise(advice)
+}
+
+/// The finding for members behind etcd's gRPC proxy that have not answered, and whose URLs the proxy does not tell.
+fn hidden_members(survey: &Survey) -> Option<Finding> {
+    let proxy = survey.visits.iter().find(|visit| visit.answers.is_proxy && !survey.has_member_list())?;
+    let hidden = survey.ids().into_iter().filter(|id| survey.visit_of(*id).is_none());
+    let hidden = Vec::from_iter(hidden.map(|id| format!("{id:x}")));
+    if hidden.is_empty() {
+        return None;
+    }
+
+    let text = format!("the members {} are not checked: {} is a gRPC proxy", listed(&hidden), proxy.url());
+    Some(Finding::warning(Check::Unchecked, text).advise("Name the members' own client URLs in --endpoints"))
 }
 
 fn missing_metrics(survey: &Survey, ctl: &str) -> Option<Finding> {
@@ -249,5 +262,5 @@ fn missing_metrics(survey: &Survey, ctl: &str) -> Option<Finding> {
     let names = listed(&Vec::from_iter(unread.iter().map(|visit| survey.name_at(visit))));
     let text = format!("disks, certificates and backups of {names} are not checked: /metrics cannot be read ({why})");
     let advice = "If the members serve HTTP at other URLs than gRPC, name those";
-    Some(Finding::warning(Cause::Unchecked, text).suggest(advice, format!("{ctl} doctor --metrics-urls=URL,URL,URL")))
+    Some(Finding::warning(Check::Unchecked, text).suggest(advice, format!("{ctl} doctor --metrics-urls=URL,URL,URL")))
 }

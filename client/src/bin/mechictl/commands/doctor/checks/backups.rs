@@ -1,10 +1,9 @@
 //! Checks continuous backups. Only the leader writes backups and updates their metrics, so we take the highest or
 //! newest value that any member reports.
 
-use super::super::finding::{Cause, Finding, age};
 use super::super::limits::{BACKUP_LAG_SECONDS_MAX, FAILING_BACKUP_LAG_SECONDS_MAX, PROOF_AGE_SECONDS_MAX};
-use super::super::survey::Survey;
-use super::show_log;
+use crate::finding::{Check, Finding, age};
+use crate::survey::Survey;
 
 /// The highest value of `mechi_backup_<metric>` among the members; `None` if no member reports it.
 pub(in super::super) fn highest(survey: &Survey, metric: &str) -> Option<f64> {
@@ -33,10 +32,10 @@ pub(super) fn check(survey: &Survey) -> Option<Finding> {
     if leader.metric("mechi_backup_enabled") == Some(0.0) {
         let text =
             format!("no backups are written: the leader, {}, lacks the --backup-to that others have", machine[0]);
-        return Some(Finding::critical(Cause::Backups, text).advise("Restart it with the same --backup- flags"));
+        return Some(Finding::critical(Check::Backups, text).advise("Restart it with the same --backup- flags"));
     }
     if highest(survey, "forked") > Some(0.0) {
-        let finding = Finding::warning(Cause::Backups, "the target has backups of two histories of this cluster");
+        let finding = Finding::warning(Check::Backups, "the target has backups of two histories of this cluster");
         return Some(finding.advise("Look for a running copy of a member. Stop it, and move its backups away"));
     }
 
@@ -50,18 +49,18 @@ pub(super) fn check(survey: &Survey) -> Option<Finding> {
             Some(seconds) => format!("the last proven backup is {} old", age(seconds)),
             None => "no backup is proven".to_owned(),
         };
-        Finding::critical(Cause::Backups, text)
+        Finding::critical(Check::Backups, text)
     } else if has_failed && lag.is_none_or(|lag| lag > FAILING_BACKUP_LAG_SECONDS_MAX) {
         let since = lag.map_or_else(|| "it has written none".to_owned(), |lag| format!("they are {} behind", age(lag)));
-        Finding::warning(Cause::Backups, format!("the leader fails to write backups: {since}"))
+        Finding::warning(Check::Backups, format!("the leader fails to write backups: {since}"))
     } else if lag.unwrap_or(uptime) > BACKUP_LAG_SECONDS_MAX {
         let text = format!("no change has reached the backups for {}", age(lag.unwrap_or(uptime)));
-        Finding::warning(Cause::Backups, text)
+        Finding::warning(Check::Backups, text)
     } else {
         return None;
     };
 
-    let finding = finding.suggest_on(&machine, "The leader's log has the reason", show_log(survey)).advise(
+    let finding = finding.advise_on(&machine, "The leader's log has the reason").advise(
         "Repair the target of --backup-to. `mechictl backup check TARGET` tests it, and the leader keeps trying",
     );
     Some(finding)

@@ -1,10 +1,10 @@
 //! When certificates expire: this client's, the members', and those of other clients.
 
-use super::super::finding::{Cause, Finding, Severity, age, date, listed};
 use super::super::limits::CERTIFICATE_NOTICE_SECONDS;
-use super::super::obstacle::Obstacle;
-use super::super::survey::Survey;
-use super::super::visit::{Visit, now_seconds};
+use crate::finding::{Check, Finding, Severity, age, date, listed};
+use crate::survey::obstacle::Obstacle;
+use crate::survey::visit::Visit;
+use crate::survey::{Survey, now_seconds};
 use mechi_text::quote::shell_word;
 use std::collections::BTreeMap;
 
@@ -107,7 +107,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         match &certificate.holder {
             Holder::Own(flag) => {
                 let text = format!("this client's certificate in --{flag} {when}");
-                let finding = with_renewal_advice(survey, Finding::new(severity, Cause::OwnCertificate, text));
+                let finding = with_renewal_advice(survey, Finding::new(severity, Check::OwnCertificate, text));
                 findings.push(finding.advise("If this client has a copy of that file, replace it with the new one"));
             }
             Holder::Client(name) => {
@@ -115,7 +115,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
                     "the certificate of a client {when}. Its next connection after that fails. The log of {name} has \
                      its name, in the line `a client's certificate expires soon`"
                 );
-                let finding = with_renewal_advice(survey, Finding::new(severity, Cause::ClientCertificate, text));
+                let finding = with_renewal_advice(survey, Finding::new(severity, Check::ClientCertificate, text));
                 findings.push(finding.advise("Copy the new file to that client, and restart it so that it reconnects"));
             }
             Holder::Member(name, flag) => {
@@ -130,7 +130,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         let (severity, when) = urgency(end, now);
         let files = Vec::from_iter(flags_by_member.iter().map(|(name, flags)| format!("{} of {name}", listed(flags))));
         let text = format!("a member's certificate {when}. Due for renewal: {}", files.join("; "));
-        findings.push(with_renewal_advice(survey, Finding::new(severity, Cause::MemberCertificate, text)).advise(
+        findings.push(with_renewal_advice(survey, Finding::new(severity, Check::MemberCertificate, text)).advise(
             "If the members have copies, replace every .crt file that was renewed, also those for peers: a member that \
              cannot be reached does not tell when these expire. Members load new files within seconds. Do not restart \
              one before that: it does not start with an expired certificate",
@@ -148,8 +148,8 @@ fn urgency(end: i64, now: i64) -> (Severity, String) {
 }
 
 fn with_renewal_advice(survey: &Survey, finding: Finding) -> Finding {
-    if survey.systemd_unit() == "etcd" {
-        return finding.advise("Renew it with the tool that made it, such as `kubeadm certs renew`");
+    if survey.visits.iter().any(Visit::is_etcd) {
+        return finding.advise("Renew it with the tool that made it");
     }
 
     match certs_dir(survey) {

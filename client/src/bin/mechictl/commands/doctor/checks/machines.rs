@@ -1,18 +1,17 @@
-//! The members' machines: slow disks, damaged files, clocks and file descriptors.
+//! The members' machines: slow disks, damaged files, clocks, memory and file descriptors.
 
-use super::super::finding::{Cause, Finding, age};
 use super::super::limits::{CLOCK_OFFSET_SECONDS_MAX, NEARLY_FULL_RATIO, SLOW_FSYNC_SECONDS};
-use super::super::survey::Survey;
-use super::super::visit::Visit;
-use super::show_log;
-
-const SET_CLOCK: &str = "sudo timedatectl set-ntp true";
+use crate::finding::{Check, Finding, age};
+use crate::printers::humanize::bytes;
+use crate::survey::Survey;
+use crate::survey::visit::Visit;
 
 pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     let mut findings = clocks(survey);
     for visit in survey.answering() {
         findings.extend(slow_disk(survey, visit));
         findings.extend(damage(survey, visit));
+        findings.extend(memory(survey, visit));
         findings.extend(file_descriptors(survey, visit));
     }
     findings
@@ -37,14 +36,14 @@ pub(super) fn slow_disk(survey: &Survey, visit: &Visit) -> Option<Finding> {
         text.push_str(&format!(". It is device {}, with {}", gauge.label("device"), gauge.label("dir")));
     }
 
-    let mut finding = Finding::critical(Cause::SlowDisk, text);
+    let mut finding = Finding::critical(Check::SlowDisk, text);
     let has_faster_member = survey.answering().into_iter().any(|other| slowness(other).is_none());
     if has_faster_member {
         finding =
             finding.advise(format!("Take {} out of your clients' endpoints, since its clients wait", visit.url()));
     }
     let finding = finding
-        .suggest_on(&machine, "See what else loads the disk, and stop that", "sudo iotop -obn 3")
+        .advise_on(&machine, "See what else loads the disk, and stop that")
         .advise("If nothing does, move the WAL to a faster disk, or replace the member");
     Some(finding)
 }
@@ -62,20 +61,39 @@ fn damage(survey: &Survey, visit: &Visit) -> Option<Finding> {
 
     if visit.metric("mechi_unrepaired_files") > Some(0.0) {
         let text = format!("{name} has a damaged file that it has not repaired yet, and may not start again");
-        let finding = Finding::critical(Cause::UnrepairedFile, text).advise("Do not restart it").suggest_on(
-            &machine,
-            "Its log says what the repair needs, such as disk space",
-            show_log(survey),
-        );
+        let finding = Finding::critical(Check::UnrepairedFile, text)
+            .advise("Do not restart it")
+            .advise_on(&machine, "Its log says what the repair needs, such as disk space");
         return Some(finding);
     }
 
     let repaired = visit.metric("mechi_repaired_from_peers_timestamp_seconds").filter(|time| *time > 0.0)?;
     let text =
         format!("{name} was damaged, and repaired itself from its peers {} ago", age(visit.clock_seconds() - repaired));
-    let finding = Finding::warning(Cause::DamagedFile, text)
-        .suggest_on(&machine, "Check the disk, and what else writes to the data directory", "sudo dmesg --level=err")
+    let finding = Finding::warning(Check::DamagedFile, text)
+        .advise_on(&machine, "Check the disk, the kernel's log, and what else writes to the data directory")
         .advise("Then delete member/damaged in the data directory");
+    Some(finding)
+}
+
+fn memory(survey: &Survey, visit: &Visit) -> Option<Finding> {
+    let ratio = visit.metric("mechi_memory_used_ratio").filter(|ratio| *ratio >= NEARLY_FULL_RATIO)?;
+
+    let machine = [survey.name_at(visit)];
+    let mut text = format!(
+        "the container or machine of {} has used {:.0} % of its memory, and is killed at 100 %",
+        machine[0],
+        ratio * 100.0
+    );
+    let resident: f64 = visit.samples("mechi_memory_bytes").map(|part| part.value).sum();
+    if let Some(largest) = visit.samples("mechi_memory_bytes").max_by(|one, other| one.value.total_cmp(&other.value)) {
+        let (all, part) = (bytes(resident as u64), bytes(largest.value as u64));
+        text.push_str(&format!(". The member has {all}, of which {part} is `{}`", largest.label("part")));
+    }
+
+    let finding = Finding::warning(Check::Memory, text)
+        .advise_on(&machine, "Give it more memory, or move other programs out of its container")
+        .advise("The index shrinks with fewer keys, and with a compaction of the history");
     Some(finding)
 }
 
@@ -84,8 +102,8 @@ fn file_descriptors(survey: &Survey, visit: &Visit) -> Option<Finding> {
     let limit = visit.metric("process_max_fds").filter(|limit| *limit > 0.0 && open / limit > NEARLY_FULL_RATIO)?;
 
     let text = format!("{} uses {open} of its {limit} file descriptors", survey.name_at(visit));
-    let advice = "Look for a client that leaks connections, or raise the limit, which is LimitNOFILE under systemd";
-    Some(Finding::warning(Cause::FileDescriptors, text).advise(advice))
+    let advice = "Look for a client that leaks connections, or raise the limit on open files";
+    Some(Finding::warning(Check::FileDescriptors, text).advise(advice))
 }
 
 fn clocks(survey: &Survey) -> Vec<Finding> {
@@ -107,15 +125,12 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
         let Some(difference) = difference(*offset) else { continue };
         let others = if offsets.len() == 1 { "this machine's" } else { "the others" };
         let text = format!("the clock of {name} is {difference} {others}, so it dates changes wrongly");
-        findings.push(Finding::warning(Cause::Clock, text).suggest_on(
-            std::slice::from_ref(name),
-            "Synchronize it",
-            SET_CLOCK,
-        ));
+        findings
+            .push(Finding::warning(Check::Clock, text).advise_on(std::slice::from_ref(name), "Synchronize the clock"));
     }
     if let Some(difference) = difference(0.0) {
         let text = format!("this machine's clock is {difference} the members' clocks, so `undo --to 10m` would miss");
-        findings.push(Finding::warning(Cause::Clock, text).suggest("Synchronize it, or else the members'", SET_CLOCK));
+        findings.push(Finding::warning(Check::Clock, text).advise("Synchronize it, or else the members'"));
     }
     findings
 }

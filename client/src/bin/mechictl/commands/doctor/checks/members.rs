@@ -1,17 +1,25 @@
-//! The quorum, and members that are down, cut off or stalled.
+//! The quorum, and members that are down, starting, cut off or stalled.
 
-use super::super::finding::{Cause, Finding, listed};
-use super::super::obstacle::Obstacle;
-use super::super::survey::Survey;
-use super::super::visit::{Read, Visit};
-use super::{machines, show_log, space};
+use super::super::limits::{LEADER_SEARCH_SECONDS_MAX, RESTART_SECONDS_MAX, START_SECONDS_MAX};
+use super::{machines, space};
+use crate::finding::{Check, Finding, Severity, age, listed};
+use crate::survey::Survey;
+use crate::survey::obstacle::Obstacle;
+use crate::survey::visit::{Read, Visit};
 use mechi_client::pb::Member;
+use mechi_report::State;
 use std::collections::BTreeMap;
+
+/// A member that is started in another way, such as by another package's service, may come up with an empty store.
+pub(super) const START: &str = "Start it the way it ran before, with the same flags and data directory";
+
+const RESTART: &str = "If it stays so, restart it the way it ran before, with the same flags and data directory";
 
 pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     let answering = survey.answering();
-    if answering.is_empty() {
-        return Vec::new();
+    let mut findings = Vec::from_iter(takeover(survey, &answering));
+    if answering.is_empty() || findings.iter().any(|finding| finding.severity == Severity::Critical) {
+        return findings;
     }
     if !survey.has_quorum()
         && let Some(finding) = no_quorum(survey, &answering)
@@ -19,16 +27,120 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
         return vec![finding];
     }
 
-    let mut findings = Vec::new();
-    for member in survey.members.iter().filter(|member| survey.visit_of(member.id).is_none()) {
+    for member in survey.members.iter().filter(|member| survey.visit_to(member).is_none()) {
         findings.extend(missing(survey, member, ctl));
     }
-    for visit in &answering {
-        findings.extend(not_serving(survey, visit, ctl));
+    for visit in answering.iter().filter(|visit| !is_left_behind(survey, visit)) {
+        findings.extend(starting(survey, visit).or_else(|| not_serving(survey, visit, ctl)));
     }
     findings.extend(broken_links(survey, &answering));
-    findings.extend(versions(survey, &answering));
+
+    if findings.is_empty() {
+        findings.extend(two_voters(survey, ctl));
+    } else if spare_voters(survey) == Some(0) {
+        findings[0].text.push_str(". Meanwhile the cluster cannot lose another voter");
+    }
+    if findings.iter().all(|finding| finding.check != Check::Takeover) {
+        findings.extend(versions(survey, &answering));
+    }
     findings
+}
+
+/// How many more voters the cluster can lose; `None` if that is unknown, or it has no quorum.
+pub(in super::super) fn spare_voters(survey: &Survey) -> Option<usize> {
+    let voters = Vec::from_iter(survey.members.iter().filter(|member| !member.is_learner));
+    let takes_part = |member: &&&Member| match survey.visit_to(member) {
+        Some(visit) => visit.has_leader() && visit.state().is_none_or(|state| state == State::Serving),
+        None => !is_absent(survey, member),
+    };
+    let spare = voters.iter().filter(takes_part).count().saturating_sub(voters.len() / 2 + 1);
+    (survey.has_member_list() && survey.has_quorum()).then_some(spare)
+}
+
+fn two_voters(survey: &Survey, ctl: &str) -> Option<Finding> {
+    if survey.members.iter().filter(|member| !member.is_learner).count() != 2 {
+        return None;
+    }
+
+    let finding = Finding::warning(Check::TwoVoters, "the cluster has two voters, so it stops if either of them does");
+    Some(match survey.members.iter().find(|member| member.is_learner) {
+        Some(learner) => {
+            let advice = format!("If the learner {} is meant to vote, promote it", survey.name(learner.id));
+            finding.suggest(advice, format!("{ctl} member promote {:016x}", learner.id))
+        }
+        None => finding.advise("Add a third member"),
+    })
+}
+
+/// Whether this member still runs etcd, while the others have taken over.
+fn is_left_behind(survey: &Survey, visit: &Visit) -> bool {
+    visit.is_etcd() && survey.visits.iter().any(|other| other.report().is_some() && other.has_leader())
+}
+
+/// The finding for a takeover from etcd that is under way.
+fn takeover(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
+    let names = |visits: &[&Visit]| Vec::from_iter(visits.iter().map(|visit| survey.name_at(visit)));
+    let left_behind = Vec::from_iter(answering.iter().copied().filter(|visit| is_left_behind(survey, visit)));
+    if !left_behind.is_empty() {
+        let names = names(&left_behind);
+        let text = format!("Mechi has taken over, and etcd still runs on {}, without a quorum", listed(&names));
+        let advice =
+            "Replace etcd with Mechi, with the same flags and data directory. Its clients get no service until then";
+        return Some(Finding::notice(Check::Takeover, text).advise_on(&names, advice));
+    }
+
+    let waiting = survey.taking_over();
+    let reason = &waiting.first()?.report()?.reason;
+    let (severity, effect) = match (survey.has_quorum(), answering.is_empty()) {
+        (true, _) => (Severity::Notice, "etcd goes on serving"),
+        (false, true) => (Severity::Critical, "no member in --endpoints serves"),
+        (false, false) => (Severity::Critical, "writes pause until a majority runs Mechi"),
+    };
+    let text = format!("a takeover from etcd is under way, and {effect}. {}: {reason}", survey.name_at(waiting[0]));
+    let finding = Finding::new(severity, Check::Takeover, text)
+        .advise(format!("Leave {} running, and go on with the next member of the takeover", listed(&names(&waiting))));
+    Some(finding)
+}
+
+/// The finding for a member that says that it is on its way to serving.
+fn starting(survey: &Survey, visit: &Visit) -> Option<Finding> {
+    let report = visit.report()?;
+    let uptime = visit.uptime_seconds().unwrap_or(0.0);
+    let opened_seconds = report.runs.last().map_or(0, |run| run.age_seconds);
+
+    let is_starting = match report.state {
+        State::Starting | State::CatchingUp => true,
+        State::NoLeader => opened_seconds < LEADER_SEARCH_SECONDS_MAX,
+        State::Takeover | State::WaitsForSpace | State::SteppedOut | State::Serving => false,
+    };
+    if !is_starting {
+        return None;
+    }
+
+    let machine = [survey.name_at(visit)];
+    let mut text = format!("{} was started {} ago, and does not serve yet: {}", machine[0], age(uptime), report.reason);
+    if let Some(entries) = survey.views_of(visit.id()?).iter().find_map(|view| view.entries_behind) {
+        text.push_str(&format!(". It lacks {entries} of the leader's entries"));
+    }
+
+    let severity = if uptime < START_SECONDS_MAX as f64 { Severity::Notice } else { Severity::Warning };
+    let finding = Finding::new(severity, Check::MemberStarting, text)
+        .advise("Wait for it before you stop another member. A restart would not make it faster")
+        .advise_on(&machine, "If it makes no progress, its log says what it waits for");
+    Some(finding)
+}
+
+/// Sentences with the reasons for which members cannot connect to others, as the first of them gives them.
+fn dial_errors(survey: &Survey, from: &[&Visit], is_wanted: impl Fn(u64) -> bool) -> String {
+    let mut errors = BTreeMap::new();
+    for visit in from {
+        let peers = visit.report().into_iter().flat_map(|report| &report.peers);
+        for peer in peers.filter(|peer| !peer.why_lost.is_empty() && is_wanted(peer.id)) {
+            let sentence = format!(". From {} to {}: {}", survey.name_at(visit), survey.name(peer.id), peer.why_lost);
+            errors.entry(peer.id).or_insert(sentence);
+        }
+    }
+    errors.into_values().collect()
 }
 
 /// The finding for a cluster in which no read succeeded. Returns `None` if a majority is running and has a leader,
@@ -58,24 +170,29 @@ fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
         reasons.join(". ")
     );
     let is_hung = absent.iter().any(|member| obstacle_of(survey, member) == Some(&Obstacle::Silent));
-    Some(with_steps_for_quorum(survey, Finding::critical(Cause::NoQuorum, text), &names, is_hung))
+    Some(with_steps_for_quorum(survey, Finding::critical(Check::NoQuorum, text), &names, is_hung))
 }
 
 /// The finding for a cluster in which a majority is running, but has not elected a leader.
 fn no_election(survey: &Survey, answering: &[&Visit], running: usize, voters: usize) -> Finding {
     let names = Vec::from_iter(answering.iter().map(|visit| survey.name_at(visit)));
-    let text = format!(
-        "there is no leader, although {running} of {voters} voters run: they do not reach each other at their peer \
-         URLs, or an election is under way"
-    );
+    let mut text = format!("there is no leader, although {running} of {voters} voters run");
+    let is_closed = |visit: &&&Visit| visit.role() == "starting";
+    if let Some((visit, report)) = answering.iter().filter(is_closed).find_map(|visit| Some((visit, visit.report()?))) {
+        text.push_str(&format!(". {} does not take part yet: {}", survey.name_at(visit), report.reason));
+        return Finding::critical(Check::NoQuorum, text)
+            .advise("Run the doctor again in a moment. Nothing is lost, so do not recover or restore");
+    }
+    text.push_str(": they do not reach each other at their peer URLs, or an election is under way");
+    text.push_str(&dial_errors(survey, answering, |_| true));
 
     let listed_voters = survey.members.iter().filter(|member| !member.is_learner);
     let peer_urls = Vec::from_iter(listed_voters.flat_map(|member| member.peer_ur_ls.clone()));
     let peer_urls = if peer_urls.is_empty() { "the peer URLs".to_owned() } else { listed(&peer_urls) };
 
-    Finding::critical(Cause::NoQuorum, text)
+    Finding::critical(Check::NoQuorum, text)
         .advise("Run the doctor again in a few seconds. Nothing is lost, so do not recover or restore")
-        .suggest_on(&names, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
+        .advise_on(&names, "The log has the reason, in the line `cannot talk to another member`")
         .advise(format!("Repair the network, the firewall or the peer certificates for {peer_urls}"))
 }
 
@@ -106,7 +223,7 @@ fn no_quorum_without_member_list(survey: &Survey, answering: &[&Visit]) -> Optio
 
     let silent = survey.visits.iter().filter(|visit| visit.obstacle().is_some_and(Obstacle::is_absence));
     let mut machines = Vec::from_iter(silent.map(|visit| visit.url().to_owned()));
-    let mut finding = Finding::critical(Cause::NoQuorum, text);
+    let mut finding = Finding::critical(Check::NoQuorum, text);
     if machines.is_empty() {
         machines.push("each other member".to_owned());
         finding = finding.advise("Name all members in --endpoints. If the others have a leader, this one is cut off");
@@ -115,21 +232,13 @@ fn no_quorum_without_member_list(survey: &Survey, answering: &[&Visit]) -> Optio
 }
 
 fn with_steps_for_quorum(survey: &Survey, finding: Finding, machines: &[String], is_hung: bool) -> Finding {
-    let (advice, verb) = if is_hung {
-        ("If it stays so, restart what does not answer", "restart")
-    } else {
-        ("Start what is stopped", "start")
-    };
-    let advice = format!("{advice}. The cluster then goes on by itself, and nothing is lost");
-    let start = format!("sudo systemctl {verb} {}", survey.systemd_unit());
+    let advice =
+        format!("{}. The cluster then goes on by itself, and nothing is lost", if is_hung { RESTART } else { START });
+    let finding = finding
+        .advise_on(machines, advice)
+        .advise_on(machines, "If a member does not start, or runs already, its log says why");
 
-    let finding = finding.suggest_on(machines, advice, start).suggest_on(
-        machines,
-        "If a member does not start, or runs already, its log says why",
-        show_log(survey),
-    );
-
-    if survey.systemd_unit() == "etcd" {
+    if survey.visits.iter().any(Visit::is_etcd) {
         return finding.advise("Only if a majority is gone for good, restore a snapshot. That loses all later writes");
     }
     let last_resort = "Only if a majority is gone for good, begin a new cluster from a remaining member. That loses \
@@ -161,7 +270,7 @@ fn describe_absence(survey: &Survey, member: &Member) -> String {
     match survey.failed_visit_of(member).and_then(|visit| Some((visit.url(), visit.obstacle()?))) {
         Some((url, Obstacle::Refused)) => format!("{name} is down: nothing listens at {url}"),
         Some((url, Obstacle::Silent)) => {
-            format!("{name} hangs, or is starting: {url} accepts a connection, but does not answer")
+            format!("{name} hangs: {url} accepts a connection, but does not answer")
         }
         Some((url, obstacle)) => format!("{name} is down or cut off: {url} {obstacle}"),
         None => format!("{name} is down or cut off: no other member has a connection to it"),
@@ -175,14 +284,31 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
     let machine = [survey.name(id)];
     let obstacle = obstacle_of(survey, member);
 
+    let views = survey.views_of(id);
+    let lost_seconds = views.iter().filter_map(|view| view.lost_seconds).max();
+
     if member.client_ur_ls.is_empty() {
-        let text = format!("member {id:x} at {} has not started", listed(&member.peer_ur_ls));
-        let finding = Finding::warning(Cause::MemberUnstarted, text)
-            .advise(
-                "Start it with an empty data directory. Unless it is one of the cluster's first members, give it the \
+        let urls = listed(&member.peer_ur_ls);
+        if survey.is_connected(id) {
+            let text = format!("the new member {id:x} at {urls} has started, and catches up");
+            return Some(
+                Finding::notice(Check::MemberStarting, text).advise("Wait for it before you stop another member"),
+            );
+        }
+
+        let is_new = lost_seconds.is_some_and(|seconds| seconds < START_SECONDS_MAX);
+        let severity = if is_new { Severity::Notice } else { Severity::Warning };
+        let text = format!("member {id:x} at {urls} was added, and has not started");
+        let finding = Finding::new(
+            severity,
+            Check::MemberUnstarted,
+            text + &dial_errors(survey, &survey.answering(), |to| to == id),
+        )
+        .advise(
+            "Start it with an empty data directory. Unless it is one of the cluster's first members, give it the \
                  variables that `member add` or `member replace` has printed",
-            )
-            .suggest("If it is not wanted, remove it", format!("{ctl} member remove {id:016x}"));
+        )
+        .suggest("If it is not wanted, remove it", format!("{ctl} member remove {id:016x}"));
         return Some(finding);
     }
     if obstacle.is_some_and(|obstacle| !obstacle.is_absence()) {
@@ -196,21 +322,18 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
             listed(&member.client_ur_ls)
         );
         let advice = "Add a URL that does to --endpoints, or correct its --advertise-client-urls";
-        return Some(Finding::warning(Cause::Unchecked, text).advise(advice));
+        return Some(Finding::warning(Check::Unchecked, text).advise(advice));
     }
 
-    let finding = Finding::warning(Cause::MemberDown, describe_absence(survey, member));
-    let finding = if obstacle == Some(&Obstacle::Silent) {
-        finding.suggest_on(
-            &machine,
-            "If it stays so, restart it",
-            format!("sudo systemctl restart {}", survey.systemd_unit()),
-        )
-    } else {
-        finding.suggest_on(&machine, "Start it", format!("sudo systemctl start {}", survey.systemd_unit()))
-    };
-    let finding = finding
-        .suggest_on(&machine, "If it does not start, its log says why", show_log(survey))
+    let stopped_seconds = views.iter().filter(|view| view.has_left).find_map(|view| view.lost_seconds);
+    if let Some(seconds) = stopped_seconds.filter(|seconds| *seconds < RESTART_SECONDS_MAX) {
+        let text = format!("{} was stopped {} ago, as for a restart", machine[0], age(seconds as f64));
+        return Some(Finding::notice(Check::MemberDown, text).advise_on(&machine, START));
+    }
+
+    let finding = Finding::warning(Check::MemberDown, describe_absence(survey, member))
+        .advise_on(&machine, if obstacle == Some(&Obstacle::Silent) { RESTART } else { START })
+        .advise_on(&machine, "If it does not start, its log says why")
         .suggest("Only if its data is lost for good, replace it", format!("{ctl} member replace {id:016x}"));
     Some(finding)
 }
@@ -220,41 +343,43 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
     let machine = [survey.name_at(visit)];
     let name = &machine[0];
 
+    let is_slow = visit.has_leader() && machines::slow_disk(survey, visit).is_some();
+    if is_slow || space::is_disk_full(survey, visit) {
+        return None;
+    }
+
     if !visit.has_leader() {
-        let text = format!(
-            "{name} runs, but knows no leader, while other members have one: it is cut off from them, or is starting"
-        );
-        let finding = Finding::warning(Cause::MemberCutOff, text)
-            .suggest_on(&machine, "Its log says what it waits for, or why it cannot talk to a member", show_log(survey))
+        let reasons = dial_errors(survey, &[visit], |_| true);
+        let text = format!("{name} runs, but knows no leader, while other members have one: it is cut off{reasons}");
+        let finding = Finding::warning(Check::MemberCutOff, text)
+            .advise_on(&machine, "Its log says what it waits for, or why it cannot talk to a member")
             .advise("Repair the network, the firewall or the certificates between the peer URLs. It then catches up");
         return Some(finding);
     }
 
-    let Read::Failed(error) = &visit.answers.read else { return None };
-    if machines::slow_disk(survey, visit).is_some() || space::is_disk_full(survey, visit) {
-        return None;
-    }
-
-    let why = error.as_ref().map_or_else(|| "no response".to_owned(), ToString::to_string);
-    let mut text = if visit.is_stepped_out() {
-        format!("{name} cannot keep up, and has stepped out: its clients use the other members")
-    } else {
-        format!("{name} knows a leader, but serves no read in time ({why})")
+    let mut text = match &visit.answers.read {
+        _ if visit.is_stepped_out() => {
+            format!("{name} cannot keep up, and has stepped out: its clients use the other members")
+        }
+        Read::Failed(why) => format!("{name} knows a leader, but serves no read in time ({why})"),
+        Read::Confirmed | Read::Refused(_) | Read::Untried => return None,
     };
     if survey.lag_of(visit) > 0 {
         text.push_str(&format!(". It is {} entries behind", survey.lag_of(visit)));
     }
-    let finding = Finding::critical(Cause::Stalled, text)
+    let finding = Finding::critical(Check::Stalled, text)
         .advise("Run the doctor again in a few seconds: a member may just have failed, or this one may be catching up")
         .suggest("See whether a client overloads the cluster", format!("{ctl} top --once"))
-        .suggest_on(&machine, "Check its free disk space, CPU, memory and network, and read its log", show_log(survey));
+        .advise_on(&machine, "Check its free disk space, CPU, memory and network, and read its log");
     Some(finding)
 }
 
 /// Reports members that have a leader but no connection to each other. If the leader failed, they might be unable to
 /// elect a new one.
 fn broken_links(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
-    let with_leader: Vec<&Visit> = answering.iter().copied().filter(|visit| visit.has_leader()).collect();
+    // The others need a moment to dial a member that has just started.
+    let is_settled = |visit: &Visit| visit.uptime_seconds().is_none_or(|up| up >= LEADER_SEARCH_SECONDS_MAX as f64);
+    let with_leader = Vec::from_iter(answering.iter().copied().filter(|visit| visit.has_leader() && is_settled(visit)));
 
     let mut clauses = Vec::new();
     let mut machines = Vec::new();
@@ -271,8 +396,9 @@ fn broken_links(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
         return None;
     }
 
-    let finding = Finding::warning(Cause::MemberCutOff, clauses.join("; "))
-        .suggest_on(&machines, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
+    let reasons = dial_errors(survey, &with_leader, |to| with_leader.iter().any(|visit| visit.id() == Some(to)));
+    let finding = Finding::warning(Check::MemberCutOff, clauses.join("; ") + &reasons)
+        .advise_on(&machines, "The log has the reason, in the line `cannot talk to another member`")
         .advise("Repair the network, the firewall or the certificates between the peer URLs");
     Some(finding)
 }
@@ -291,6 +417,6 @@ fn versions(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     let parts =
         Vec::from_iter(names_by_version.iter().map(|(version, names)| format!("{version} on {}", listed(names))));
     let finding =
-        Finding::warning(Cause::Versions, format!("the members run different versions: {}", parts.join("; ")));
+        Finding::warning(Check::Versions, format!("the members run different versions: {}", parts.join("; ")));
     Some(finding.advise("Finish the upgrade or downgrade, one member at a time"))
 }

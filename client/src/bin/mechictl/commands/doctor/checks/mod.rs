@@ -4,12 +4,14 @@
 pub(super) mod access;
 pub(super) mod backups;
 pub(super) mod certificates;
+pub(super) mod clients;
 mod machines;
-mod members;
+pub(super) mod members;
+pub(super) mod recent;
 pub(super) mod space;
 
-use super::finding::Finding;
-use super::survey::Survey;
+use crate::finding::{Check, Finding, Severity};
+use crate::survey::Survey;
 
 /// All findings, the most urgent first. `ctl` is the program's name with its connection flags, for the commands that
 /// the findings suggest.
@@ -25,12 +27,23 @@ pub(super) fn all(survey: &Survey, ctl: &str) -> Vec<Finding> {
     findings.extend(space::check(survey, ctl));
     findings.extend(machines::check(survey));
     findings.extend(backups::check(survey));
+    findings.extend(recent::check(survey));
+    findings.extend(clients::check(survey, &findings, ctl));
 
-    findings.sort_by_key(|finding| (finding.severity, finding.cause));
+    findings.sort_by_key(|finding| (finding.severity, finding.check));
     findings
 }
 
-/// The command that shows the end of a member's log.
-fn show_log(survey: &Survey) -> String {
-    format!("journalctl -u {} -n 20", survey.systemd_unit())
+/// Whether the problem in a finding can keep a call from being answered. For certificates this holds only once they
+/// have expired, which makes the finding critical.
+pub(super) fn delays_calls(finding: &Finding) -> bool {
+    use Check::*;
+    match finding.check {
+        OwnCertificate | MemberCertificate => finding.severity == Severity::Critical,
+        Scheme | UntrustedServer | RefusedCertificate | Endpoint | NoMember | TwoClusters => true,
+        NoQuorum | DiskFull | SlowDisk | Stalled | MemberDown | MemberCutOff | MemberStarting | Takeover | Restarts => {
+            true
+        }
+        _ => false,
+    }
 }

@@ -1,13 +1,18 @@
 //! Alarms, full disks, quotas and compaction.
 
-use super::super::finding::{Cause, Finding, listed};
-use super::super::limits::{HISTORY_RATIO_MAX, NEARLY_FULL_RATIO};
-use super::super::survey::Survey;
-use super::super::visit::Visit;
+use super::super::limits::{
+    COMPACTION_PAUSE_SECONDS_MAX, HISTORY_RATIO_MAX, NEARLY_FULL_RATIO, UNCOMPACTED_BYTES_MIN,
+    UNCOMPACTED_REVISIONS_MIN,
+};
+use crate::finding::{Check, Finding, age, listed};
 use crate::printers::humanize::bytes;
 use crate::quoting::shown;
+use crate::survey::metrics::Sample;
+use crate::survey::visit::Visit;
+use crate::survey::{Survey, now_seconds};
 use mechi_client::proto::mechi::v1::Space;
 use mechi_client::{Error, Kind};
+use mechi_report::State;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The advice if the space report has failed. In a large store, the report can outlast the default timeout.
@@ -26,21 +31,54 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     for visit in answering.iter().filter(|visit| is_disk_full(survey, visit)) {
         findings.push(full_disk(survey, visit, ctl));
     }
-    findings.extend(quota(survey, &answering, ctl));
+    findings.extend(quota(survey, &answering, ctl).or_else(|| uncompacted(survey, ctl)));
     findings.extend(prefix_quotas(&answering, ctl));
     findings
+}
+
+/// Whether a finding may depend on what takes the space.
+pub(in super::super) fn needs_measuring(survey: &Survey) -> bool {
+    let is_half_full = |visit: &Visit| visit.quota_bytes().is_some_and(|quota| visit.used_bytes() > quota / 2);
+    survey.visits.iter().any(|visit| is_half_full(visit) || !visit.alarmed("NOSPACE").is_empty())
+}
+
+/// The finding for a history that grows because nothing compacts it, long before it fills the quota.
+fn uncompacted(survey: &Survey, ctl: &str) -> Option<Finding> {
+    let leader = survey.leader().filter(|leader| leader.metric("mechi_auto_compaction_enabled") != Some(1.0))?;
+    let compacted = leader.compact_revision()?;
+    let since = if compacted <= 1 {
+        "it was never compacted".to_owned()
+    } else {
+        let history = survey.history.as_ref()?.as_ref().ok().filter(|history| history.compact_wall_ms > 0)?;
+        let seconds = now_seconds() - history.compact_wall_ms as f64 / 1e3;
+        (seconds > COMPACTION_PAUSE_SECONDS_MAX).then(|| format!("it reaches back {}", age(seconds)))?
+    };
+
+    let keys = leader.metric("etcd_debugging_mvcc_keys_total")? as u64;
+    let replaced = leader.revision().saturating_sub(compacted).saturating_sub(keys);
+    let history_bytes = history_bytes(survey);
+    if replaced < UNCOMPACTED_REVISIONS_MIN && history_bytes < Some(UNCOMPACTED_BYTES_MIN) {
+        return None;
+    }
+
+    let size = history_bytes.map(|size| format!(" in {}", bytes(size))).unwrap_or_default();
+    let text = format!("the history keeps growing: {since}, and has {replaced} or more old revisions{size}");
+    Some(with_compaction(with_auto_compaction(Finding::warning(Check::Compaction, text)), leader, ctl))
 }
 
 fn corruption(survey: &Survey, ids: &BTreeSet<u64>) -> Finding {
     let names = listed(&Vec::from_iter(ids.iter().map(|id| survey.name(*id))));
     let text = format!("the alarm CORRUPT is raised for {names}: the members' data differs, and changes are refused");
-    Finding::critical(Cause::Corrupt, text)
+    Finding::critical(Check::Corrupt, text)
         .advise("Do not disarm the alarm, which repairs nothing. Keep all data directories")
         .advise("Follow the page to restore a backup from before the alarm. That loses the writes after that backup")
 }
 
 /// Whether the visited member's disk is full.
 pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
+    if visit.state() == Some(State::WaitsForSpace) {
+        return true;
+    }
     if let Some(is_full) = visit.metric("mechi_disk_full") {
         return is_full > 0.0;
     }
@@ -54,6 +92,11 @@ pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
 
 fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
     let machine = [survey.name_at(visit)];
+    if let Some(report) = visit.report().filter(|report| report.state == State::WaitsForSpace) {
+        return Finding::critical(Check::DiskFull, format!("{} cannot open its data: {}", machine[0], report.reason))
+            .advise_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory");
+    }
+
     let effect = if visit.is_stepped_out() { "has stepped out" } else { "refuses puts" };
     let lacking = visit.samples("mechi_disk_lacking_bytes").find(|sample| sample.value > 0.0);
     let cause = lacking.map(|sample| sample.label("cause"));
@@ -62,7 +105,7 @@ fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
     let (name, data) = (&machine[0], bytes(visit.live_bytes()));
     let finding = |trouble: String, amount: Option<String>| {
         let text = format!("{trouble}, so that member {effect}. Its data has {data}{}", amount.unwrap_or_default());
-        Finding::critical(Cause::DiskFull, text)
+        Finding::critical(Check::DiskFull, text)
     };
     let shrink = |finding: Finding| finding.suggest("Or see what can be deleted and compacted", format!("{ctl} du"));
     // A member that is behind has no space for the entries before a delete.
@@ -112,6 +155,10 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     if let Some(quota) = fullest.quota_bytes() {
         usage.push_str(&format!(" of its quota of {}", bytes(quota)));
     }
+    let largest_quota = answering.iter().filter_map(|visit| visit.quota_bytes()).max();
+    if let Some(largest) = largest_quota.filter(|largest| Some(largest / 10 * 9) > fullest.quota_bytes()) {
+        usage.push_str(&format!(" (another member's is {}, and the smallest counts)", bytes(largest)));
+    }
     let history_bytes = history_bytes(survey);
     if let Some(history_bytes) = history_bytes {
         usage.push_str(&format!(", of which {} is history", bytes(history_bytes)));
@@ -122,11 +169,11 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
 
     let history_ratio = history_bytes.zip(fullest.quota_bytes()).map(|(history, quota)| history as f64 / quota as f64);
     let mut finding = if has_alarm {
-        Finding::critical(Cause::NoSpace, format!("the alarm NOSPACE is raised, so all puts are refused: {usage}"))
+        Finding::critical(Check::NoSpace, format!("the alarm NOSPACE is raised, so all puts are refused: {usage}"))
     } else if is_nearly_full {
-        Finding::warning(Cause::Quota, format!("the quota is nearly used up: {usage}"))
+        Finding::warning(Check::Quota, format!("the quota is nearly used up: {usage}"))
     } else if history_ratio > Some(HISTORY_RATIO_MAX) {
-        let finding = Finding::warning(Cause::Compaction, format!("history fills half of the quota: {usage}"));
+        let finding = Finding::warning(Check::Compaction, format!("history fills half of the quota: {usage}"));
         return Some(with_auto_compaction(with_compaction(finding, fullest, ctl)));
     } else if ratio(fullest) > HISTORY_RATIO_MAX {
         return unchecked_history(survey, &usage);
@@ -192,7 +239,7 @@ fn unchecked_history(survey: &Survey, usage: &str) -> Option<Finding> {
     };
 
     let text = format!("the need for a compaction is not checked, since {reason}: {usage}");
-    Some(Finding::warning(Cause::Unchecked, text).advise(advice))
+    Some(Finding::warning(Check::Unchecked, text).advise(advice))
 }
 
 fn with_compaction(finding: Finding, visit: &Visit, ctl: &str) -> Finding {
@@ -258,21 +305,22 @@ pub(in super::super) fn describe(prefix: &Space) -> String {
 }
 
 fn prefix_quotas(answering: &[&Visit], ctl: &str) -> Vec<Finding> {
-    let mut ratio_by_rule = BTreeMap::<&str, f64>::new();
+    let mut fullest_by_rule = BTreeMap::<&str, &Sample>::new();
     for sample in answering.iter().flat_map(|visit| visit.samples("mechi_prefix_quota_used_ratio")) {
-        if sample.label("mode") == "enforce" && sample.value >= NEARLY_FULL_RATIO {
-            let ratio = ratio_by_rule.entry(sample.label("rule")).or_default();
-            *ratio = sample.value.max(*ratio);
+        let is_fuller = fullest_by_rule.get(sample.label("rule")).is_none_or(|known| sample.value > known.value);
+        if sample.label("mode") == "enforce" && sample.value >= NEARLY_FULL_RATIO && is_fuller {
+            fullest_by_rule.insert(sample.label("rule"), sample);
         }
     }
 
-    let finding = |(rule, ratio): (&str, f64)| {
-        let text =
-            format!("a prefix is at {:.0} % of the quota rule {rule}, which refuses writes at 100 %", ratio * 100.0);
-        Finding::warning(Cause::PrefixQuota, text)
-            .suggest("See which folder it is, and which limit", format!("{ctl} quota list"))
+    let finding = |(rule, fullest): (&str, &Sample)| {
+        let folder = Some(fullest.label("folder")).filter(|folder| !folder.is_empty()).unwrap_or("a prefix");
+        let percent = fullest.value * 100.0;
+        let text = format!("{folder} is at {percent:.0} % of the quota rule {rule}, which refuses writes at 100 %");
+        Finding::warning(Check::PrefixQuota, text)
+            .suggest("See which limit it is", format!("{ctl} quota list"))
             .suggest("See which client writes there", format!("{ctl} top --once"))
             .advise("Stop that client, delete keys there, or raise the rule with `quota set`")
     };
-    ratio_by_rule.into_iter().map(finding).collect()
+    fullest_by_rule.into_iter().map(finding).collect()
 }

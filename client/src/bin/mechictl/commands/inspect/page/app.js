@@ -9,6 +9,8 @@ import { bar, h, name, note, pill, place, show, table, title, unknown } from "./
 const POLL_MS = 2000;
 const SPACE_POLL_MS = 30000;
 const LEASE_POLL_MS = 5000;
+const FINDINGS_POLL_MS = 10000;
+const LARGEST_ROWS = 6;
 const CHART_MS = 30 * 60000;
 const QUOTA_ROWS = 10;
 /** Rows of a folder's content that are shown until it is unfolded. */
@@ -17,6 +19,8 @@ const PREVIEW_ROWS = 3;
 /** The last response about the cluster, and the points of the charts. */
 let cluster = { members: [], error: "waiting for the members" };
 let samples = [];
+/** The last response with the doctor's findings. */
+let diagnosis = {};
 /** `redraw` repaints the current view. `leaving` aborts its requests when the user navigates away. */
 let [redraw, leaving] = [() => {}, new AbortController()];
 
@@ -33,7 +37,7 @@ async function poll() {
     samples = samples.filter((sample) => sample.at > samples.at(-1).at - CHART_MS);
 
     const showHealth = (...said) => document.getElementById("health").replaceChildren(pill(...said));
-    showHealth(...health(fresh.refused));
+    showHealth(...withFindings(...health(fresh.refused)));
     clearTimeout(outdatedTimer);
     if (cluster.members.some(isUp)) {
       outdatedTimer = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
@@ -43,8 +47,20 @@ async function poll() {
   }
 }
 
+async function diagnose() {
+  for (;;) {
+    // A finding must not outlive a change in the members' roles or alarms by much.
+    const summary = () => health().at(0);
+    const [due, before] = [Date.now() + FINDINGS_POLL_MS, summary()];
+    diagnosis = await ask("findings", {});
+    redraw();
+    do await pause(POLL_MS / 2);
+    while (document.hidden || (Date.now() < due && summary() === before));
+  }
+}
+
 const isUp = (member) => member.role !== "unreachable";
-const hasLeader = () => cluster.members.some((member) => isUp(member) && member.role !== "no leader");
+const hasLeader = () => cluster.members.some((member) => ["leader", "follower", "learner"].includes(member.role));
 
 /** The text and tone (the CSS class for its colour) of the health badge. `refused` is the last poll's error, if any. */
 function health(refused) {
@@ -53,9 +69,31 @@ function health(refused) {
   const alarm = members.flatMap((member) => member.alarms)[0];
   const counted = `${up.length} of ${members.length} members up`;
   if (refused) return [refused, "bad"];
+  if (cluster.is_login_refused) return ["The login is refused: start mechictl ui again with the right one", "bad"];
   if (!hasLeader()) return [up.length ? `No quorum, ${counted}` : "No member answers", "bad"];
   if (alarm) return [`Alarm ${alarm}, ${counted}`, "bad"];
   return [counted, up.length < members.length ? "warn" : "good"];
+}
+
+const TONES = { critical: "bad", warning: "warn", notice: "" };
+
+/** Keeps the health badge from saying that all is well while the doctor has findings. */
+function withFindings(text, tone) {
+  const [first, ...others] = diagnosis.findings ?? [];
+  if (!first || tone === "bad") return [text, tone];
+  return [`${text}; ${first.cause}${others.length ? ` and ${others.length} more` : ""}`, TONES[first.severity]];
+}
+
+function showFindings() {
+  const step = ({ text, command }) => h("li", text, command && h("div", name(command)));
+  const finding = ({ severity, cause, text, steps, page }) => [
+    h("p", pill(`${severity}: ${cause}`, TONES[severity]), h("span.said", `${text}.`)),
+    h("ol", steps.map(step)),
+    h("p.dim", `See ${page}`),
+  ];
+  const { findings, refused } = diagnosis;
+  const remark = refused ?? (findings ? !findings.length && "the doctor finds no trouble" : "the doctor is at work");
+  show("findings", title("Findings"), note(remark), ...(findings ?? []).map(finding));
 }
 
 function age(seconds) {
@@ -83,8 +121,9 @@ const memberName = (member) => h("strong", { title: member.id }, member.name || 
 const share = (quota, member) => (quota > 0 ? `${count((100 * member.used_bytes) / quota)} %` : unknown());
 
 function showMembers() {
-  const tones = { leader: "good", unreachable: "bad", "no leader": "bad" };
-  const address = (member) => [name(member.urls.join(" ")), !isUp(member) && h("div", h("small", member.error))];
+  const tones = { leader: "good", unreachable: "bad", "no leader": "bad", starting: "warn" };
+  const why = (member) => ["unreachable", "starting"].includes(member.role) && h("div", h("small.said", member.error));
+  const address = (member) => [name(member.urls.join(" ")), why(member)];
   const alarms = (member) => {
     if (member.alarms.length) return member.alarms.map((alarm) => pill(alarm, "bad"));
     return isUp(member) ? h("span.dim", "none") : unknown();
@@ -207,6 +246,7 @@ function overview(_, signal) {
     const [{ load, minute }, remark] = [cluster, partOfLoad()];
     const draw = (id, text, fields, more) => chart(id, samples, { text, fields, redraw, ...more });
     const missing = (sample) => (sample.requests == null ? "unknown" : "no requests");
+    showFindings();
     showMembers();
     draw("requests", "Requests per second", ["requests"], { remark });
     draw("revisions", "Revisions per second", ["revisions"]);
@@ -215,11 +255,11 @@ function overview(_, signal) {
     show("busiest", title("Busiest clients", covered(minute)), ranking(minute, "clients", "Client", "requests", 6, 1));
   };
   return follow("space", { prefix: "" }, SPACE_POLL_MS, signal, (total) => {
-    // Show a folder's children in its place if it has subfolders, and the children make up most of its size.
-    const hasFolders = (row) => row.children.some((child) => !child.is_key);
-    const opened = (row) => hasFolders(row) && (!row.others || size(row.others) < size(row) / 2);
-    const rows = (total.children ?? []).flatMap((row) => (opened(row) ? row.children : [row]));
-    const largest = rows.sort((one, other) => size(other) - size(one)).slice(0, 6);
+    // Show a folder's subfolders in its place only if the few that would fit make up most of its size.
+    const top = (rows) => rows.toSorted((one, other) => size(other) - size(one)).slice(0, LARGEST_ROWS);
+    const sum = (rows) => rows.reduce((all, row) => all + size(row), 0);
+    const opened = (row) => sum(top(row.children.filter((child) => !child.is_key))) > size(row) / 2;
+    const largest = top((total.children ?? []).flatMap((row) => (opened(row) ? row.children : [row])));
     show("largest", title("Largest prefixes", legend()), spaceTable(total, largest));
   });
 }
@@ -323,8 +363,8 @@ function clients(query) {
 
 /** Each view's function and sections. */
 const VIEWS = {
-  overview: [overview, "members requests revisions latency largest busiest"],
-  space: [space, "place rules sizes"],
+  overview: [overview, "findings members requests revisions latency largest busiest"],
+  space: [space, "place sizes rules"],
   clients: [clients, "sorting users connections prefixes written watchers"],
   keys: [browse, "place entries detail changes"],
   leases: [leases, "granted"],
@@ -374,3 +414,4 @@ document.getElementById("theme").onclick = () => {
 addEventListener("hashchange", open);
 open();
 poll();
+diagnose();

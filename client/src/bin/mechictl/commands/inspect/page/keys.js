@@ -2,7 +2,7 @@
 // history, and a live feed of changes.
 
 import { difference } from "./difference.js";
-import { ask, bytes, h, hex, keyRoute, name, note, pause, pill, place, reopen, route, show, title } from "./parts.js";
+import { ask, bytes, h, hex, name, note, pause, pill, place, reopen, route, show, title } from "./parts.js";
 
 /** The shortest time between two updates. */
 const REFRESH_MS = 1000;
@@ -36,7 +36,7 @@ export async function browse(query, signal) {
     ]);
     if (level) showLevel(query, level);
     feed.next ||= level.revision ? level.revision + 1 : 0;
-    showChanges();
+    showChanges(query);
 
     const soonest = pause(REFRESH_MS);
     const found = await ask("changes", { prefix, revision: feed.next }, signal);
@@ -45,7 +45,7 @@ export async function browse(query, signal) {
     [feed.next, feed.refused] = [found.next ?? feed.next, found.refused];
     isListStale = level.refused || level.unconfirmed_by || !found.next || found.is_cut || changes.some(altersList);
     isKeyStale = isListStale || !isShown || found.changes.length;
-    showChanges();
+    showChanges(query);
     await soonest;
     if (found.refused) await pause(3 * REFRESH_MS, signal);
   }
@@ -87,9 +87,10 @@ function showLevel({ prefix = "", from = "", filter = "", key }, level) {
   show("found", note(stale, "warn"), remark, h("div.list", rows));
 }
 
-function showChanges() {
+function showChanges({ prefix = "", from = "", filter = "" }) {
   const row = (change) => {
-    const link = { href: `${keyRoute(change.hex)}&base=previous`, "data-id": `${change.revision} ${change.hex}` };
+    const href = route("keys", { prefix, from, filter, key: change.hex, revision: change.revision, base: "previous" });
+    const link = { href, "data-id": `${change.revision} ${change.hex}` };
     return h("a", link, kind(change), name(change.name), h("small", `revision ${change.revision}`));
   };
   const remark = feed.refused ?? (feed.changes.length ? null : "changes below this prefix appear here as they happen");
@@ -106,7 +107,7 @@ const copier = (text) => async ({ target }) => {
 /** Shows a key at `query.revision` (else its newest), compared with `query.base`: a revision, "previous" or none. */
 async function showKey(query, signal) {
   const { key } = query;
-  const history = key ? await ask("history", { key }, signal) : {};
+  const history = key ? await ask("history", { key, revision: query.revision ?? 0 }, signal) : {};
   if (!history.changes?.length) {
     const why = key ? "this key does not exist" : "choose a key to see its value, its authors and its differences";
     show("detail", title(history.name ? name(history.name) : "Value"), note(history.refused ?? why));
@@ -147,19 +148,23 @@ async function showKey(query, signal) {
     reopen();
   };
   const old = base && !before.refused && !now.refused ? before : now;
-  const { nodes, hasHiddenChange } = difference(old.text, now.text, unfolded !== key && toggle);
+  // If two values differ only in what their YAML leaves out, their stored texts are compared.
+  const stored = (value) => value.stored_shown ?? value.text;
+  const texts = [old, now].map(old.text === now.text && stored(old) !== stored(now) ? stored : (value) => value.text);
+  const { nodes, hasHiddenChange } = difference(...texts, unfolded !== key && toggle);
   const refold = unfolded === key && h("button", { "data-id": "fold", onclick: toggle }, "Fold");
   const switchTo = (text, base) =>
     h("button", { "data-id": "mode", onclick: () => (location.hash = at({ base })) }, text);
   const mode = base ? switchTo("Show the value", 0) : previous > 0 && switchTo("Show the change", "previous");
-  const copy = now.text != null && h("button", { "data-id": "copy", onclick: copier(now.text) }, "Copy");
+  const copy = now.text != null && h("button", { "data-id": "copy", onclick: copier(now.stored ?? now.text) }, "Copy");
   const isSecret = now.is_secret || before.is_secret;
   const reveal = isSecret && h("button", { "data-id": "reveal", onclick }, revealed ? "Hide" : "Reveal");
   const lease = now.lease && h("a.good", { href: route("leases", { from: now.lease }) }, `lease ${now.lease}`);
   const isCompacted = changes.at(-1).version > 1 && "earlier versions are compacted, or too many to list";
   const box = { tabindex: 0, "data-id": "value", role: "region", "aria-label": "Value" };
   const hidden = isSecret && !revealed && note("this value looks secret, and is hidden");
-  const follow = query.revision && h("a.good", { href: keyRoute(key) }, h("small", "Follow the newest"));
+  const { revision: _, ...newest } = query;
+  const follow = query.revision && h("a.good", { href: route("keys", newest) }, h("small", "Follow the newest"));
 
   show(
     "detail",

@@ -1,16 +1,17 @@
 //! Why an endpoint does not answer: its name, the connection, the handshake, or either side's certificate.
 
-use crate::commands::security::endpoint::address_and_host;
-use crate::commands::security::probe;
+use super::probe;
+use super::urls::{address_and_host, is_secure};
+use futures_util::future::join;
 use std::error::Error;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::rustls::{self, CertificateError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(crate) enum Obstacle {
     /// The host name does not resolve. Holds the reason.
     Name(String),
     /// The connection was refused, so nothing listens there.
@@ -36,7 +37,7 @@ pub(super) enum Obstacle {
 
 impl Obstacle {
     /// Classifies the failure of a request over HTTP.
-    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
+    pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
         let mut texts = Vec::new();
 
         for cause in std::iter::successors(Some(error), |&error| error.source()) {
@@ -78,7 +79,7 @@ impl Obstacle {
 
     /// Finds a TLS alert about the client's certificate in an error's text. We must search the text, because the HTTP/2
     /// library discards the typed error.
-    pub(super) fn of_alert(text: &str) -> Option<Self> {
+    pub(crate) fn of_alert(text: &str) -> Option<Self> {
         let (_, rest) = text.split_once("received fatal alert: ")?;
         let alert: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
 
@@ -87,7 +88,7 @@ impl Obstacle {
     }
 
     /// Resolves the endpoint's host name, and returns an obstacle if that fails.
-    pub(super) async fn of_name(endpoint: &str, time_limit: Duration) -> Option<Self> {
+    pub(crate) async fn of_name(endpoint: &str, time_limit: Duration) -> Option<Self> {
         let (_, host) = address_and_host(endpoint);
         if endpoint.starts_with("unix") || host.is_empty() || host.contains('/') {
             return None;
@@ -102,14 +103,15 @@ impl Obstacle {
 
     /// Detects an endpoint with the wrong scheme by connecting both with and without TLS. The original error often does
     /// not reveal this, since many servers just close such a connection.
-    pub(super) async fn of_scheme(endpoint: &str, time_limit: Duration) -> Option<Self> {
+    pub(crate) async fn of_scheme(endpoint: &str, deadline: Instant) -> Option<Self> {
         if endpoint.starts_with("unix") {
             return None;
         }
         let (address, host) = address_and_host(endpoint);
 
-        let (plain, secure) =
-            tokio::join!(probe::plain(&address, time_limit), probe::secure(&address, &host, time_limit));
+        let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
+        let probes = join(probe::plain(&address, time_limit), probe::secure(&address, &host, time_limit));
+        let (plain, secure) = timeout_at(deadline, probes).await.ok()?;
         let is_plain = plain.is_ok_and(|plain| plain.speaks_http2);
         match (is_secure(endpoint), is_plain, secure.is_ok()) {
             (true, true, false) => Some(Self::HasNoTls),
@@ -120,18 +122,14 @@ impl Obstacle {
 
     /// Whether this obstacle, found by an HTTP request, must also block gRPC calls. Silence or an unclassified error
     /// need not, since the port may serve only gRPC.
-    pub(super) fn stops_calls(&self) -> bool {
+    pub(crate) fn stops_calls(&self) -> bool {
         !matches!(self, Self::Silent | Self::Other(_))
     }
 
     /// Whether the member may be down. All other obstacles come from a server that runs.
-    pub(super) fn is_absence(&self) -> bool {
+    pub(crate) fn is_absence(&self) -> bool {
         matches!(self, Self::Name(_) | Self::Refused | Self::Unreachable(_) | Self::Silent | Self::Other(_))
     }
-}
-
-pub(super) fn is_secure(endpoint: &str) -> bool {
-    endpoint.to_ascii_lowercase().starts_with("https://")
 }
 
 /// Formats the obstacle as the rest of a sentence whose subject is the endpoint.
@@ -141,7 +139,7 @@ impl fmt::Display for Obstacle {
             Self::Name(why) => write!(f, "has a host name that does not resolve ({why})"),
             Self::Refused => write!(f, "refuses connections, so nothing listens there"),
             Self::Unreachable(why) => write!(f, "cannot be reached ({why})"),
-            Self::Silent => write!(f, "accepts a connection, but does not answer, so it hangs or is starting"),
+            Self::Silent => write!(f, "accepts a connection, but does not answer, so it hangs"),
             Self::NeedsTls => write!(f, "requires TLS"),
             Self::HasNoTls => write!(f, "has no TLS"),
             Self::ServerExpired(_) => write!(f, "has an expired certificate"),

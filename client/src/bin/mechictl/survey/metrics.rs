@@ -28,9 +28,9 @@ impl Metrics {
         self.samples(name).next().map(|sample| sample.value)
     }
 
-    /// The id of the member that has answered.
+    /// The id of the member that has answered. It has none early in a takeover.
     pub(crate) fn member_id(&self) -> Option<u64> {
-        u64::from_str_radix(self.info("etcd_server_id", "server_id")?, 16).ok()
+        u64::from_str_radix(self.info("etcd_server_id", "server_id")?, 16).ok().filter(|id| *id != 0)
     }
 
     /// The server's version: Mechi's version with its commit, or `etcd` and its version. The Status RPC cannot tell
