@@ -618,5 +618,8 @@ pub const REMEMBERED_CLIENT_TIME: Duration = Duration::from_secs(24 * 3_600);
 /// The runs of its process that a member remembers.
 pub const RUNS_MAX: usize = 32;
 
+/// The bytes that are read from `member/runs` for each run. The longest line has fewer.
+pub const RUN_LINE_BYTES_MAX: u64 = 32;
+
 /// How long the report waits for the driver, which may hang with the disk.
 pub const REPORT_WAIT_MAX: Duration = Duration::from_millis(200);

@@ -3,7 +3,7 @@
 //! Each line has the Unix time of a start, and the word `stopped` if a signal has ended that run. Nothing depends on
 //! the file, so it is not synced, and whatever cannot be read or written is left out.
 
-use crate::limits::RUNS_MAX;
+use crate::limits::{RUN_LINE_BYTES_MAX, RUNS_MAX};
 use crate::telemetry::activity::{self, DatedRun};
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,9 +11,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 const STOPPED: &str = "stopped";
-
-/// More than the longest line has.
-const LINE_BYTES_MAX: u64 = 32;
 
 /// The last runs, the oldest first. The last one is this process.
 pub(super) struct Runs {
@@ -26,8 +23,8 @@ impl Runs {
     pub(super) fn begin(data_dir: &Path) -> Self {
         let path = data_dir.join("member/runs");
         let mut text = String::new();
-        let _ =
-            File::open(&path).and_then(|file| file.take(RUNS_MAX as u64 * LINE_BYTES_MAX).read_to_string(&mut text));
+        let _ = File::open(&path)
+            .and_then(|file| file.take(RUNS_MAX as u64 * RUN_LINE_BYTES_MAX).read_to_string(&mut text));
 
         let mut runs: Vec<DatedRun> = text.lines().filter_map(parse).collect();
         runs.push(DatedRun { start_seconds: activity::now_seconds(), was_stopped: false });

@@ -173,3 +173,15 @@ pub(crate) const TERMINATION_GRACE: Duration = Duration::from_secs(1);
 
 /// How often the processes of such a command are searched and killed. Each round finds those that were just forked.
 pub(crate) const KILL_ROUNDS_MAX: usize = 100;
+
+/// How many of a denied user's roles the web page looks up, and how many readable ranges it names.
+pub(crate) const UI_PERMISSIONS_MAX: usize = 20;
+
+/// How many clients `security status` names that a fix would lock out. It counts the others.
+pub(crate) const LOCKED_OUT_NAMES_MAX: usize = 20;
+
+/// The number of rows, one per folder or key, among which a survey picks the largest prefix.
+pub(crate) const SURVEY_SPACE_ROWS_MAX: u32 = 50;
+
+/// The connections with which a survey seeks one member again behind a load balancer.
+pub(crate) const SURVEY_ATTEMPTS_MAX: usize = 16;

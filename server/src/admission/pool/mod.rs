@@ -114,8 +114,10 @@ impl Pool {
     }
 
     /// The bytes that incomplete requests may hold. However many writes wait, that is enough for small requests.
+    /// Anyone can send them without a login, so they get at most half of a pool of full size.
     pub(super) fn incomplete_bytes_max(&self) -> usize {
-        self.request_bytes_max().saturating_sub(self.writes.load(Relaxed) + self.margin()).max(self.margin())
+        let left = self.request_bytes_max().saturating_sub(self.writes.load(Relaxed) + self.margin());
+        left.max(self.margin()).min(self.bytes_max().max(POOL_BYTES_MAX as usize) / 2)
     }
 
     pub(super) fn set_incomplete_bytes(&self, bytes: usize) {

@@ -3,6 +3,7 @@
 use super::Survey;
 use super::scrape::Scrape;
 use super::visit::{Read, Visit};
+use crate::limits::{SURVEY_ATTEMPTS_MAX, SURVEY_SPACE_ROWS_MAX};
 use futures_util::future::join_all;
 use mechi_client::proto::mechi::v1::SpaceRequest;
 use mechi_client::proto::mechi::v1::inspect_request::Topic;
@@ -10,14 +11,8 @@ use mechi_client::{Client, Keys};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of rows, one per folder or key, among which the largest prefix is picked.
-const SPACE_ROWS_MAX: u32 = 50;
-
 /// For how long the fsyncs of a member are measured that has had a slow one since it started.
 const FSYNC_WINDOW: Duration = Duration::from_secs(1);
-
-/// The connections with which a member is sought again behind a load balancer.
-const ATTEMPTS_MAX: usize = 16;
 
 impl Survey {
     /// Asks for the last compaction, the present speed of suspect disks, and the names of clients. If `measures_space`,
@@ -30,7 +25,7 @@ impl Survey {
         let query_store = async {
             let Some(client) = &client else { return (None, None) };
             let space = async {
-                let request = SpaceRequest { prefix: Default::default(), depth: 2, limit: SPACE_ROWS_MAX };
+                let request = SpaceRequest { prefix: Default::default(), depth: 2, limit: SURVEY_SPACE_ROWS_MAX };
                 let response = if measures_space { Some(client.inspect(Topic::Space(request)).await) } else { None };
                 response.map(|response| response.map(|response| response.space.unwrap_or_default()))
             };
@@ -64,7 +59,7 @@ async fn look_again(visit: &mut Visit, has_password: bool, deadline: Instant) {
 }
 
 async fn scrape_of(id: Option<u64>, client: &Client, deadline: Instant) -> Option<Scrape> {
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..SURVEY_ATTEMPTS_MAX {
         let scrape = Scrape::take(client, deadline.saturating_duration_since(Instant::now())).await.ok()?;
         if scrape.metrics.member_id() == id {
             return Some(scrape);

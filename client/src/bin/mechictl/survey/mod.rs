@@ -144,20 +144,23 @@ impl Survey {
         newest.saturating_sub(visit.applied_index())
     }
 
-    /// A member's name for display. Falls back to its endpoint, and then to its id.
+    /// A member's name for display. Falls back to what the member calls itself, to its endpoint, and to its id.
     pub(crate) fn name(&self, id: u64) -> String {
         match self.members.iter().find(|member| member.id == id && !member.name.is_empty()) {
             Some(member) => shown(member.name.as_bytes()),
-            None => self.visit_of(id).map_or_else(|| format!("{id:x}"), |visit| visit.url().to_owned()),
+            None => self.visit_of(id).map_or_else(|| format!("{id:x}"), own_name),
         }
     }
 
     /// The name of the member at an endpoint, whether or not it has answered. Falls back to the endpoint's URL.
     pub(crate) fn name_at(&self, visit: &Visit) -> String {
         let listed = self.members.iter().find(|member| is_client_of(&visit.client, member)).map(|member| member.id);
-        let own_name = || visit.report().map_or_else(|| visit.url().to_owned(), |report| shown(report.name.as_bytes()));
-        visit.id().or(listed).map_or_else(own_name, |id| self.name(id))
+        visit.id().or(listed).map_or_else(|| own_name(visit), |id| self.name(id))
     }
+}
+
+fn own_name(visit: &Visit) -> String {
+    visit.report().map_or_else(|| visit.url().to_owned(), |report| shown(report.name.as_bytes()))
 }
 
 /// Reads the certificates in a file. Errors are ignored, since creating the client has already checked the files that

@@ -48,7 +48,7 @@ pub(super) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]
     clients
 }
 
-pub(super) fn is_at(client: &Client, url: &str) -> bool {
+pub(crate) fn is_at(client: &Client, url: &str) -> bool {
     client.endpoints().iter().any(|own| own.trim_start_matches("http://") == url.trim_start_matches("http://"))
 }
 

@@ -66,6 +66,11 @@ impl Visit {
         let (scrape, answers) = query(&client, time_limit).await;
 
         let mut visit = Self { client, answers, scrape, certificate_end: None, later_metrics: None };
+        // A member that takes over answers no gRPC call. So it has just switched, and its report is outdated.
+        if visit.state() == Some(State::Takeover) && visit.answers.status.is_some() {
+            visit.scrape = Scrape::take(&visit.client, time_left()).await;
+        }
+
         let lacks_expiry = visit.samples("mechi_certificate_expiration_timestamp_seconds").next().is_none();
         if visit.id().is_some() && is_secure(visit.url()) && lacks_expiry && visit.report().is_none() {
             visit.certificate_end =

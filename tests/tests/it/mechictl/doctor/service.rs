@@ -1,6 +1,7 @@
 //! The doctor judges the cluster's service: its clients and its last hour. Planned changes raise no alarm.
 
 use super::site::{Shell, Site, commands, is};
+use crate::process_limits::{idle, open_files};
 use mechi_harness::cluster::Cluster;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::{oracle, wait};
@@ -162,6 +163,34 @@ fn a_member_that_waits_for_its_peers_says_so_on_its_client_url() {
         let is_waiting = report["members"].as_array().expect("members").iter().any(|it| it["state"] == "no-leader");
         is_waiting && report["findings"][0]["cause"] == "no-quorum"
     });
+}
+
+#[test]
+fn a_member_without_free_connections_is_not_taken_for_dead() {
+    let (mut cluster, shell) = three(Kind::Mechi);
+    cluster.members[0].must_stop();
+    cluster.members[0].wrapper = open_files(256, 256);
+    cluster.spawn(0).expect("it serves");
+
+    let leaked = idle(&cluster.members[0].endpoint(), 300);
+    first_finding(&Shell::at(&cluster.members[1].client_url()), "stalled", "used up its connections", || ());
+    drop(leaked);
+    shell.wait_until_healthy();
+}
+
+#[test]
+fn a_client_url_as_peer_url_is_named() {
+    let (cluster, shell) = three(Kind::Mechi);
+    let mut first = shell.clone();
+    first.0.insert("ETCDCTL_ENDPOINTS", cluster.members[0].client_url());
+    cluster.members[2].must_stop();
+    first.must(&format!("mechictl member update m3 --peer-urls={}", cluster.members[2].client_url()));
+    cluster.members[2].spawn_only().expect("it starts");
+
+    let finding = first_finding(&first, "member-cut-off", "is where it serves clients", || ());
+    let command = commands(&finding)[0]["command"].as_str().expect("it has a command");
+    first.must(&command.replace("=URL", &format!("={}", cluster.members[2].peer_url())));
+    shell.wait_until_healthy();
 }
 
 #[test]

@@ -1,13 +1,11 @@
 //! Tells a user of the page what it may read, when it has been denied something else.
 
 use super::cluster::Reader;
+use crate::limits::UI_PERMISSIONS_MAX;
 use crate::quoting::shown;
 use mechi_client::proto::authpb::{Permission, permission::Type};
 use mechi_client::{Error, Keys, Kind};
 use std::collections::BTreeSet;
-
-/// The most roles that are looked up, and the most ranges that are named.
-const NAMED_MAX: usize = 20;
 
 /// Whether a call or a watch has failed for lack of a permission.
 pub(super) fn is_denial(error: &Error) -> bool {
@@ -26,7 +24,10 @@ pub(super) async fn refusal(reader: &Reader, what: &str) -> String {
     match readable(reader, user).await {
         Ok(ranges) if ranges.is_empty() => format!("{refused}. No role lets you read any key"),
         Ok(ranges) => {
-            format!("{refused}. You may read {}", Vec::from_iter(ranges.into_iter().take(NAMED_MAX)).join(", "))
+            format!(
+                "{refused}. You may read {}",
+                Vec::from_iter(ranges.into_iter().take(UI_PERMISSIONS_MAX)).join(", ")
+            )
         }
         Err(_) => refused,
     }
@@ -34,7 +35,7 @@ pub(super) async fn refusal(reader: &Reader, what: &str) -> String {
 
 async fn readable(reader: &Reader, user: &str) -> Result<BTreeSet<String>, Error> {
     let mut ranges = BTreeSet::new();
-    for role in reader.client.user_get(user.to_owned()).await?.roles.into_iter().take(NAMED_MAX) {
+    for role in reader.client.user_get(user.to_owned()).await?.roles.into_iter().take(UI_PERMISSIONS_MAX) {
         let permissions = reader.client.role_get(role).await?.perm;
         ranges.extend(permissions.iter().filter(|permission| permission.perm_type() != Type::Write).map(describe));
     }

@@ -1,11 +1,9 @@
 //! Words the fixes that can lock clients out. Each begins with the clients that it would lock out.
 
+use crate::limits::LOCKED_OUT_NAMES_MAX;
 use crate::survey::visit::Visit;
 use mechi_report::Client;
 use std::collections::BTreeSet;
-
-/// The most clients that a fix names.
-const NAMED_MAX: usize = 20;
 
 /// The recent clients of the members that were asked.
 #[derive(Default)]
@@ -64,8 +62,8 @@ impl Clients {
             Some(format!("{}{at}{} (needs {})", client.name, client.host, need(client)?))
         };
         let mut affected = Vec::from_iter(BTreeSet::from_iter(known.iter().filter_map(describe)));
-        if affected.len() > NAMED_MAX {
-            let more = affected.split_off(NAMED_MAX).len();
+        if affected.len() > LOCKED_OUT_NAMES_MAX {
+            let more = affected.split_off(LOCKED_OUT_NAMES_MAX).len();
             affected.push(format!("{more} more"));
         }
         if self.is_partial {

@@ -5,6 +5,7 @@ use super::{machines, space};
 use crate::finding::{Check, Finding, Severity, age, listed};
 use crate::survey::Survey;
 use crate::survey::obstacle::Obstacle;
+use crate::survey::urls::is_at;
 use crate::survey::visit::{Read, Visit};
 use mechi_client::pb::Member;
 use mechi_report::State;
@@ -251,14 +252,15 @@ fn obstacle_of<'a>(survey: &'a Survey, member: &Member) -> Option<&'a Obstacle> 
 }
 
 /// Whether there is no evidence that a member is running. A peer's connection to the member counts as evidence, unless
-/// our own request to the member hangs: peers keep their connections to a frozen member for a while.
+/// our own request to the member hangs: peers keep their connections to a frozen member for a while. Then only its
+/// answers to the leader count.
 fn is_absent(survey: &Survey, member: &Member) -> bool {
     if survey.visit_of(member.id).is_some() {
         return false;
     }
 
     match obstacle_of(survey, member) {
-        Some(Obstacle::Silent) => true,
+        Some(Obstacle::Silent) => survey.views_of(member.id).iter().all(|view| view.entries_behind.is_none()),
         Some(obstacle) if !obstacle.is_absence() => false,
         _ => !survey.is_connected(member.id),
     }
@@ -315,6 +317,18 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
         return None;
     }
 
+    if !is_absent(survey, member) && obstacle == Some(&Obstacle::Silent) {
+        let text = format!(
+            "{} answers the leader, but no new client at {}: it may have used up its connections",
+            machine[0],
+            listed(&member.client_ur_ls)
+        );
+        let finding = Finding::critical(Check::Stalled, text)
+            .advise_on(&machine, "If so, its log says `no more connections are served`")
+            .suggest("On that machine, find the client that holds them, and restart that client", "ss -tn")
+            .advise("If the clients need so many, raise the member's limit on open files");
+        return Some(finding);
+    }
     if !is_absent(survey, member) {
         let text = format!(
             "{} is not checked: other members are connected to it, but {} does not lead to it from here",
@@ -349,7 +363,19 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
     }
 
     if !visit.has_leader() {
-        let reasons = dial_errors(survey, &[visit], |_| true);
+        let member = survey.members.iter().find(|member| Some(member.id) == visit.id());
+        let serves_clients = |member: &&Member| member.peer_ur_ls.iter().any(|url| is_at(&visit.client, url));
+        if let Some(member) = member.filter(serves_clients) {
+            let text = format!("{name} is cut off, because its peer URL {} is where it serves clients", visit.url());
+            let finding = Finding::warning(Check::MemberCutOff, text).suggest(
+                "Give it the URL at which it listens to the other members, also in its --initial-advertise-peer-urls",
+                format!("{ctl} member update {:016x} --peer-urls=URL", member.id),
+            );
+            return Some(finding);
+        }
+
+        let reasons = dial_errors(survey, &[visit], |_| true)
+            + &dial_errors(survey, &survey.answering(), |to| Some(to) == visit.id());
         let text = format!("{name} runs, but knows no leader, while other members have one: it is cut off{reasons}");
         let finding = Finding::warning(Check::MemberCutOff, text)
             .advise_on(&machine, "Its log says what it waits for, or why it cannot talk to a member")
