@@ -12,12 +12,12 @@ use std::path::Path;
 use std::process::Command;
 
 /// A command that starts a program with these limits of open files.
-pub fn open_files(soft: u32, hard: u32) -> Vec<String> {
+pub(crate) fn open_files(soft: u32, hard: u32) -> Vec<String> {
     vec!["prlimit".to_owned(), format!("--nofile={soft}:{hard}")]
 }
 
 /// Opens connections that begin with HTTP/2 and are idle then. Those that say nothing would be closed for newer ones.
-pub fn idle(endpoint: &str, count: usize) -> Vec<TcpStream> {
+pub(crate) fn idle(endpoint: &str, count: usize) -> Vec<TcpStream> {
     let open = || {
         let mut stream = TcpStream::connect(endpoint).expect("the system accepts it");
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("the system takes it");

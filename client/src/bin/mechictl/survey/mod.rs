@@ -70,6 +70,13 @@ impl Survey {
         self.visits.iter().filter(|visit| visit.has_leader()).flat_map(Visit::known_ids).collect()
     }
 
+    /// The members that vote. Mechi lists an added member as a voter at once, but gives it no vote before it has
+    /// started, and so has told its name.
+    pub(crate) fn voters(&self) -> Vec<&Member> {
+        let is_etcd = self.visits.iter().any(Visit::is_etcd);
+        self.members.iter().filter(|member| !member.is_learner && (is_etcd || !member.name.is_empty())).collect()
+    }
+
     /// The visits to members that take over from etcd. They do not know their ids yet.
     pub(crate) fn taking_over(&self) -> Vec<&Visit> {
         self.visits.iter().filter(|visit| visit.state() == Some(State::Takeover)).collect()

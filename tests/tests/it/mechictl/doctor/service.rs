@@ -179,6 +179,17 @@ fn a_member_without_free_connections_is_not_taken_for_dead() {
 }
 
 #[test]
+fn a_member_that_was_only_added_takes_no_spare_voter() {
+    let (_cluster, shell) = three(Kind::Mechi);
+    let port = mechi_harness::port::Port::keep();
+    shell.must(&format!("mechictl member add m4 --peer-urls=http://127.0.0.1:{port}"));
+    wait::blocking("it counts three voters", || {
+        let said = shell.run("mechictl doctor").out;
+        said.contains("member-unstarted") && said.contains("there are 3, and the cluster can lose 1")
+    });
+}
+
+#[test]
 fn a_client_url_as_peer_url_is_named() {
     let (cluster, shell) = three(Kind::Mechi);
     let mut first = shell.clone();

@@ -80,7 +80,7 @@ pub(super) fn subjects(survey: &Survey) -> Vec<(&'static str, String)> {
 }
 
 fn voters(survey: &Survey) -> String {
-    let count = survey.members.iter().filter(|member| !member.is_learner).count();
+    let count = survey.voters().len();
     match checks::members::spare_voters(survey) {
         None => "unknown: it needs a quorum and the list of members".to_owned(),
         Some(_) if count == 1 => "there is one, so the cluster stops when it does".to_owned(),

@@ -34,7 +34,8 @@ impl Clients {
             ("root", _) => None,
             _ => (!client.has_role).then_some("a user of its certificate's name, with a role"),
         };
-        let fix = "`mechictl user add root`, `mechictl user grant-role root root`, `mechictl auth enable`";
+        let fix = "`mechictl user add root`, `mechictl user grant-role root root`, `mechictl auth enable`. From then \
+                   on you need --user=root yourself, unless your certificate names a user with that role";
         self.before(fix, "a user and a role", need)
     }
 

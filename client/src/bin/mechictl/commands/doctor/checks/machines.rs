@@ -37,8 +37,8 @@ pub(super) fn slow_disk(survey: &Survey, visit: &Visit) -> Option<Finding> {
     }
 
     let mut finding = Finding::critical(Check::SlowDisk, text);
-    let has_faster_member = survey.answering().into_iter().any(|other| slowness(other).is_none());
-    if has_faster_member {
+    let faster = survey.answering().into_iter().filter(|other| slowness(other).is_none()).count();
+    if faster > survey.answering().len() / 2 {
         finding =
             finding.advise(format!("Take {} out of your clients' endpoints, since its clients wait", visit.url()));
     }

@@ -49,7 +49,7 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
 
 /// How many more voters the cluster can lose; `None` if that is unknown, or it has no quorum.
 pub(in super::super) fn spare_voters(survey: &Survey) -> Option<usize> {
-    let voters = Vec::from_iter(survey.members.iter().filter(|member| !member.is_learner));
+    let voters = survey.voters();
     let takes_part = |member: &&&Member| match survey.visit_to(member) {
         Some(visit) => visit.has_leader() && visit.state().is_none_or(|state| state == State::Serving),
         None => !is_absent(survey, member),
@@ -151,7 +151,7 @@ fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
         return no_quorum_without_member_list(survey, answering);
     }
 
-    let voters: Vec<&Member> = survey.members.iter().filter(|member| !member.is_learner).collect();
+    let voters = survey.voters();
     let needed = voters.len() / 2 + 1;
     let absent: Vec<&Member> = voters.iter().copied().filter(|member| is_absent(survey, member)).collect();
     let running = voters.len() - absent.len();
@@ -187,8 +187,7 @@ fn no_election(survey: &Survey, answering: &[&Visit], running: usize, voters: us
     text.push_str(": they do not reach each other at their peer URLs, or an election is under way");
     text.push_str(&dial_errors(survey, answering, |_| true));
 
-    let listed_voters = survey.members.iter().filter(|member| !member.is_learner);
-    let peer_urls = Vec::from_iter(listed_voters.flat_map(|member| member.peer_ur_ls.clone()));
+    let peer_urls = Vec::from_iter(survey.voters().into_iter().flat_map(|member| member.peer_ur_ls.clone()));
     let peer_urls = if peer_urls.is_empty() { "the peer URLs".to_owned() } else { listed(&peer_urls) };
 
     Finding::critical(Check::NoQuorum, text)
