@@ -3,7 +3,7 @@
 use super::site::{Shell, Site, commands, is};
 use crate::process_limits::{idle, open_files};
 use mechi_harness::cluster::Cluster;
-use mechi_harness::process::{Kind, Server};
+use mechi_harness::process::{Kind, Server, initial_cluster};
 use mechi_harness::{oracle, wait};
 use serde_json::Value;
 use std::net::TcpListener;
@@ -191,16 +191,23 @@ fn a_member_that_was_only_added_takes_no_spare_voter() {
 
 #[test]
 fn a_client_url_as_peer_url_is_named() {
-    let (cluster, shell) = three(Kind::Mechi);
-    let mut first = shell.clone();
-    first.0.insert("ETCDCTL_ENDPOINTS", cluster.members[0].client_url());
-    cluster.members[2].must_stop();
-    first.must(&format!("mechictl member update m3 --peer-urls={}", cluster.members[2].client_url()));
-    cluster.members[2].spawn_only().expect("it starts");
+    let (cluster, old) = three(Kind::Mechi);
+    let mut new = Server::mechi(&["--initial-cluster-state=existing"]);
+    new.name = "m4".into();
+    let shell = patient(&format!("{},{}", cluster.members[0].client_url(), new.client_url()));
+    let start = |new: &mut Server| {
+        new.initial_cluster = Some(initial_cluster(cluster.members.iter().chain([&*new])));
+        new.spawn_only().expect("it starts");
+    };
 
-    let finding = first_finding(&first, "member-cut-off", "is where it serves clients", || ());
-    let command = commands(&finding)[0]["command"].as_str().expect("it has a command");
-    first.must(&command.replace("=URL", &format!("={}", cluster.members[2].peer_url())));
+    new.advertised_peer_url = Some(new.client_url());
+    old.must(&format!("mechictl member add m4 --peer-urls={}", new.peer_url()));
+    start(&mut new);
+    first_finding(&shell, "member-cut-off", "m4 is cut off, because its peer URL", || ());
+
+    new.must_stop();
+    new.advertised_peer_url = None;
+    start(&mut new);
     shell.wait_until_healthy();
 }
 

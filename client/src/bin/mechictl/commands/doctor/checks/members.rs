@@ -363,14 +363,11 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
 
     if !visit.has_leader() {
         let member = survey.members.iter().find(|member| Some(member.id) == visit.id());
-        let serves_clients = |member: &&Member| member.peer_ur_ls.iter().any(|url| is_at(&visit.client, url));
-        if let Some(member) = member.filter(serves_clients) {
+        let serves_clients = |member: &Member| member.peer_ur_ls.iter().any(|url| is_at(&visit.client, url));
+        if member.is_some_and(serves_clients) {
             let text = format!("{name} is cut off, because its peer URL {} is where it serves clients", visit.url());
-            let finding = Finding::warning(Check::MemberCutOff, text).suggest(
-                "Give it the URL at which it listens to the other members, also in its --initial-advertise-peer-urls",
-                format!("{ctl} member update {:016x} --peer-urls=URL", member.id),
-            );
-            return Some(finding);
+            let advice = "Restart it with the port of its --listen-peer-urls in --initial-advertise-peer-urls";
+            return Some(Finding::warning(Check::MemberCutOff, text).advise_on(&machine, advice));
         }
 
         let reasons = dial_errors(survey, &[visit], |_| true)
