@@ -77,7 +77,8 @@ def check_monitoring(members: list[int]) -> None:
         os.kill(member, signal.SIGKILL)
     eventually(f"{expected} are raised", lambda: expected <= alerts())
     for rule in yaml.safe_load((TOP / "deploy/monitoring/alerts.yml").read_text())["groups"][0]["rules"]:
-        without_threshold = re.sub(r" (>|<|==) ([\d.]+|\(max.*)$", "", rule["expr"])
+        # With `bool`, a comparison keeps the series that fail it.
+        without_threshold = re.sub(r" (>|<|==) (?!bool)", r" \1 bool ", rule["expr"])
         assert query(without_threshold), f"{rule['alert']} has no data"
 
 

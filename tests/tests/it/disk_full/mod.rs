@@ -162,6 +162,9 @@ async fn data_that_compresses_may_exceed_the_disk_and_its_quota_says_so() {
 async fn a_lack_of_inodes_is_named_and_ends_by_itself() {
     let (server, disk) = on_small_disk();
     let acknowledged = fill(&server, 100).await;
+    // The first checkpoint takes an inode, and must not race with their counting.
+    let segment = disk.path().join("member/store-v5/00000001");
+    until("the first checkpoint is written", async || segment.exists()).await;
     disk.use_up_inodes();
 
     let mut client = server.client().await;
