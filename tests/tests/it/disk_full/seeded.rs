@@ -125,10 +125,8 @@ impl Site {
                 loop {
                     let put = client.put(key.clone(), value.clone()).await;
                     // A member with a smaller disk may stay behind until the data is deleted.
-                    if put.is_err() {
+                    if put.is_err() || (count % between_compactions == 0 && compact(&mut client).await.is_err()) {
                         client = self.at_leader().await;
-                    }
-                    if put.is_err() || count % between_compactions == 0 {
                         until("a compaction", async || compact(&mut client).await).await;
                     }
                     if put.is_ok() {
